@@ -546,6 +546,59 @@ def test_a_bucket_with_only_delete_markers_counts_as_emptied(cluster, options):
     assert b"19 of the 19 keys" in site.run(KV, "backup", "create", "repo", *options, exits=5).stderr
 
 
+@pytest.mark.parametrize("options", [(), ("--full",)])
+def test_empty_values_count_as_keys_of_a_bucket_with_versioning(cluster, options):
+    site = cluster(1)
+    site.kv("bucket", "create", "docs", "--rule", "consensus", "--versioning", "suspended")
+    site.load("docs", [f"doc/{number}" for number in range(12)])
+    site.load("docs", [f"empty/{number}" for number in range(11)], "")
+    site.kv("backup", "create", "repo")
+    site.kv("delete", "--prefix", "doc/", "--yes", "-b", "docs")
+    site.kv("backup", "create", "repo", *options)
+    site.kv("delete", "--prefix", "empty/", "--yes", "-b", "docs")
+    assert b"11 of the 11 keys" in site.run(KV, "backup", "create", "repo", *options, exits=5).stderr
+
+
+def test_the_advised_restore_brings_back_the_old_versions_of_deleted_keys(cluster):
+    site = cluster(1)
+    site.kv("bucket", "create", "docs", "--rule", "consensus", "--versioning", "enabled")
+    revisions = {f"doc/{it}": site.kv("put", f"doc/{it}", "v", "-b", "docs").decode().strip() for it in range(10)}
+    site.kv("delete", "--prefix", "doc/", "--yes", "-b", "docs")
+    site.kv("backup", "create", "repo")
+    for key, revision in revisions.items():
+        site.kv("versions", "delete", key, "-b", "docs", "--revision", revision)
+    assert b"--existing replace" in site.run(KV, "backup", "create", "repo", exits=5).stderr
+    site.kv("restore", "repo", "--existing", "replace")
+    site.kv("backup", "create", "repo")
+
+
+def test_a_restore_that_keeps_warns_of_a_public_acl_that_the_backup_lacks(cluster):
+    site = cluster(1)
+    s3 = site.s3("--public-acls")
+    s3.create_bucket(Bucket="site")
+    site.kv("put", "salaries", "secret", "-b", "site")
+    site.kv("backup", "create", "repo", "-b", "site")
+    restore = KV, "restore", "repo", "--existing", "keep"
+    assert b"public ACL" not in site.run(*restore).stderr
+    s3.put_bucket_acl(Bucket="site", ACL="public-read")
+    assert b"public ACL" in site.run(*restore).stderr
+
+
+def test_a_restore_that_keeps_gives_a_deleted_key_all_its_newer_versions_at_once(cluster):
+    site = cluster(1)
+    site.kv("bucket", "create", "notes", "--rule", "consensus", "--versioning", "enabled")
+    first = site.kv("put", "k", "A", "-b", "notes").decode().strip()
+    site.kv("delete", "k", "-b", "notes")
+    site.kv("backup", "create", "repo", "-b", "notes")
+    site.kv("restore", "repo", "--into", "copy")
+    site.kv("versions", "delete", "k", "-b", "notes", "--revision", first)
+    for value in "BCD":
+        site.kv("put", "k", value, "-b", "notes")
+    site.kv("backup", "create", "repo", "-b", "notes")
+    site.kv("restore", "repo", "--into", "copy", "--existing", "keep")
+    assert len(site.doc("versions", "ls", "k", "-b", "copy")["keys"][0]["versions"]) == 5
+
+
 @pytest.mark.parametrize("value", ["", "kept"])
 def test_empty_values_and_old_versions_are_no_loss(cluster, value):
     site = cluster(1)

@@ -862,6 +862,56 @@ def test_a_source_with_only_delete_markers_counts_as_emptied(cluster):
     assert west.values("-b", "docs") == {}
 
 
+def purge(site, bucket, prefix):
+    """Removes all versions and delete markers with a prefix."""
+    s3 = site.s3()
+    listed = s3.list_object_versions(Bucket=bucket, Prefix=prefix)
+    for version in listed.get("Versions", []) + listed.get("DeleteMarkers", []):
+        s3.delete_object(Bucket=bucket, Key=version["Key"], VersionId=version["VersionId"])
+
+
+def test_the_guard_counts_empty_values_and_no_delete_markers(cluster):
+    east, west = cluster(1), cluster(1)
+    mirror = "mirror", *west.as_target(), "--once", "-b", "docs"
+    east.kv("bucket", "create", "docs", "--rule", "consensus", "--versioning", "suspended")
+    for prefix, count, value in ("doc/", 12, "v"), ("empty/", 20, ""), ("old/", 25, "v"):
+        east.load("docs", [f"{prefix}{number}" for number in range(count)], value)
+    east.kv("delete", "--prefix", "old/", "--yes", "-b", "docs")
+    east.kv(*mirror)
+    purge(east, "docs", "doc/")
+    east.kv(*mirror)
+    purge(east, "docs", "old/")
+    east.kv("delete", "--prefix", "empty/", "--yes", "-b", "docs")
+    assert b"20 of the 20 keys" in east.run(KV, *mirror, exits=5).stderr
+    assert len(west.values("-b", "docs")) == 20
+
+
+def test_a_few_keys_are_guarded_if_the_source_has_nothing_but_delete_markers(cluster):
+    east, west = cluster(1), cluster(1)
+    mirror = "mirror", *west.as_target(), "--once"
+    east.kv("bucket", "create", "docs", "--rule", "consensus", "--versioning", "suspended")
+    east.load("docs", ["doc/1", "doc/2"])
+    east.kv(*mirror)
+    east.kv("delete", "--prefix", "doc/", "--yes", "-b", "docs")
+    east.kv("put", "lease", "held", "--ttl", "1m")
+    east.kv(*mirror, exits=5)
+
+
+def test_a_stale_node_does_not_hide_that_a_bucket_was_emptied(cluster):
+    east, west = cluster(3), cluster(1)
+    mirror = "mirror", *west.as_target()
+    east.kv("bucket", "create", "docs", "--rule", "consensus")
+    east.load("docs", [f"doc/{number}" for number in range(300)])
+    east.kv(*mirror, "--once")
+    east.kill(["n3"])
+    east.kv("delete", "--prefix", "doc/", "--yes", "-b", "docs")
+    east.kill(["n1", "n2"])
+    for name in "n2", "n3":
+        east.start_node(name)
+    east.eventually(*mirror, exits=5)
+    assert len(west.values("-b", "docs")) == 300
+
+
 def test_a_refused_run_does_not_leave_a_new_bucket_under_the_old_acl(cluster):
     east, west = cluster(1), cluster(1)
     mirror = "mirror", *west.as_target(), "--once", "-b", "site"

@@ -221,6 +221,30 @@ def test_a_session_token_of_two_lines_is_refused(site, store, monkeypatch, tmp_p
     assert b"cannot get credentials" in site.run(KV, "backup", "create", "s3://backups/kv", exits=3).stderr
 
 
+@pytest.mark.parametrize("answer", [(401, b"bad token a-secret"), (200, b'"{\\"SecretAccessKey\\": \\"a-secret\\"}"')])
+def test_an_error_does_not_quote_a_credential_service(site, store, monkeypatch, tmp_path, answer):
+    use_credential_service(site, store, monkeypatch, tmp_path, None)
+    store.fault = lambda *_: answer
+    message = site.run(KV, "backup", "ls", "s3://backups/kv", exits=5 if answer[0] == 401 else 3).stderr
+    assert b"cannot get credentials" in message
+    assert b"a-secret" not in message
+
+
+def test_a_backup_waits_while_a_renewed_token_file_has_a_line_end(site, store, monkeypatch, tmp_path):
+    token = tmp_path / "token"
+    repair = threading.Timer(2, token.write_text, ["repaired"])
+
+    def answer():
+        if store.files and repair.ident is None:
+            token.write_text("renewed\n")
+            repair.start()
+        return 200, "token"
+
+    use_credential_service(site, store, monkeypatch, tmp_path, answer)
+    site.kv("backup", "create", "s3://backups/kv")
+    assert token.read_text() == "repaired"
+
+
 def test_a_refused_renewal_of_credentials_is_not_blamed_on_the_store(site, store, monkeypatch, tmp_path):
     use_credential_service(site, store, monkeypatch, tmp_path, lambda: (401 if store.files else 200, "token"))
     message = site.run(KV, "backup", "create", "s3://backups/kv", exits=5).stderr

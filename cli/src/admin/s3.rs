@@ -55,7 +55,7 @@ pub(crate) struct S3Arguments {
     #[arg(long)]
     amazon_header_case: bool,
     /// The region that buckets report. Clients must write it in lower case
-    #[arg(long, value_name = "NAME", default_value = "us-east-1", value_parser = dns_name)]
+    #[arg(long, value_name = "NAME", default_value = "us-east-1", value_parser = region)]
     region: String,
     /// Accept and honour the ACLs public-read and public-read-write
     #[arg(long)]
@@ -87,6 +87,12 @@ fn dns_name(text: &str) -> Result<String, &'static str> {
         .all(is_label)
         .then(|| text.to_ascii_lowercase())
         .ok_or("write letters, digits, hyphens and dots, without a scheme or a port")
+}
+
+/// No signature is valid for a region with an underscore.
+fn region(text: &str) -> Result<String, &'static str> {
+    let name = dns_name(text).ok().filter(|name| !name.contains('_'));
+    name.ok_or("write letters, digits and hyphens, such as eu-west-1")
 }
 
 impl S3Arguments {

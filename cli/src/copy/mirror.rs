@@ -33,6 +33,7 @@ use crate::terminal::signals::Signals;
 mod bucket;
 mod catalog;
 mod configuration;
+mod key_file;
 mod losses;
 mod metrics;
 mod nodes;

@@ -23,6 +23,9 @@ const BATCH_BYTES: u64 = BYTES_IN_FLIGHT / 8;
 /// The digest of a key that does not exist.
 pub(crate) const ABSENT: u128 = 0;
 
+/// A key that expires this soon, such as a lock's lease, is not worth stopping a mirror for.
+const EXPIRES_SOON_MS: u64 = 10 * 60 * 1_000;
+
 /// The pause before failed work is repeated.
 pub(crate) const RETRY_PAUSE: Duration = Duration::from_millis(500);
 
@@ -131,10 +134,26 @@ impl KeyRange {
         Ok(count)
     }
 
-    /// Whether no bucket of this range's cluster is known to have a key with the prefix.
+    /// Whether any key has more than delete markers, and does not expire soon. A corrupt record counts as a value.
+    async fn has_lasting_value(&self) -> Outcome<bool> {
+        let mut scan = self.scan();
+        while let Some(key) = scan.peek().await? {
+            let versions = match self.read_one(&key).await {
+                Err(failure) if failure.code() == ExitCode::Damaged => return Ok(true),
+                state => state?.versions,
+            };
+            if has_value(&versions) && !expires_soon(&versions, self.client.time_ms()) {
+                return Ok(true);
+            }
+            scan.take(&key);
+        }
+        Ok(false)
+    }
+
+    /// Whether no bucket of this range's cluster is known to have a lasting value with the prefix.
     pub(crate) async fn cluster_looks_empty(&self) -> bool {
         for bucket in self.client.topology().buckets.keys().cloned() {
-            if (KeyRange { bucket, ..self.clone() }).is_empty().await == Ok(false) {
+            if (KeyRange { bucket, ..self.clone() }).has_lasting_value().await == Ok(true) {
                 return false;
             }
         }
@@ -197,6 +216,11 @@ impl Scan {
 /// Whether a key has more than delete markers. While versioning is suspended, a delete destroys the value and leaves only its marker.
 pub(crate) fn has_value(versions: &[KeyVersion]) -> bool {
     versions.iter().any(|version| !version.is_marker)
+}
+
+pub(crate) fn expires_soon(versions: &[KeyVersion], now_ms: u64) -> bool {
+    let soon_ms = now_ms + EXPIRES_SOON_MS;
+    versions.iter().all(|it| it.value.expires_at_ms.is_some_and(|at_ms| at_ms <= soon_ms))
 }
 
 /// Whether a key may have no [value](has_value), if its versions have this size. A listing cannot tell markers from empty values.

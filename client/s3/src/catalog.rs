@@ -141,12 +141,17 @@ pub fn keeps_lifecycle_rules(old: &[u8], new: &[u8]) -> bool {
     !rules.is_empty() && rules == decode(Some(old)).lifecycle
 }
 
+/// Whether the `found` stored configuration has a public ACL, and another one than `other`.
+pub fn has_other_public_acl(found: &[u8], other: &[u8]) -> bool {
+    let public = decode(Some(found)).public;
+    public != Rights::default() && public != decode(Some(other)).public
+}
+
 /// Whether the `new` stored configuration ends the `old` one's lifecycle rules or its public ACL.
 pub fn ends_rules_or_acl(old: &[u8], new: &[u8]) -> bool {
-    let (old, new) = (decode(Some(old)), decode(Some(new)));
-    let ends_rules = !old.lifecycle.is_empty() && old.lifecycle != new.lifecycle;
-    let ends_acl = old.public != Rights::default() && old.public != new.public;
-    ends_rules || ends_acl
+    let rules = decode(Some(old)).lifecycle;
+    let ends_rules = !rules.is_empty() && rules != decode(Some(new)).lifecycle;
+    ends_rules || has_other_public_acl(old, new)
 }
 
 kvorum_protocol::wire_struct! {

@@ -48,15 +48,24 @@ impl Gateway {
         if has_no_subdomain(&name) || self.options.domains.contains(&name) {
             return Ok(());
         }
+        let may_name_bucket = self.options.only_domains || is_meant_for_bucket(uri);
+        if !may_name_bucket && !name.contains(".s3.") {
+            return Ok(());
+        }
+        let known = self.catalog.known()?;
+        let buckets = &known.buckets;
+        let split_at = |dot: usize| (&name[..dot], &name[dot + 1..]);
         let (bucket, domain) = match name.find(".s3.") {
-            Some(dot) => (&name[..dot], &name[dot + 1..]),
-            None if self.options.only_domains || is_meant_for_bucket(uri) => {
-                name.split_once('.').unwrap_or_default()
+            Some(dot) => split_at(dot),
+            None => {
+                // A bucket's name may have dots too.
+                let mut splits = name.match_indices('.').map(|(dot, _)| split_at(dot));
+                let existing = splits.rfind(|(bucket, _)| buckets.contains_key(*bucket));
+                existing.or(name.split_once('.')).unwrap_or_default()
             }
-            None => return Ok(()),
         };
         require!(
-            !self.options.only_domains && !self.catalog.known()?.buckets.contains_key(bucket),
+            !self.options.only_domains && !buckets.contains_key(bucket),
             InvalidRequest,
             "The host name may address the bucket {bucket}, but the gateway lacks --domain {domain}. If it is the gateway's own name, give --domain {name}."
         );

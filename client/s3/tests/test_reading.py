@@ -296,6 +296,17 @@ def test_a_listing_under_an_unknown_domain_does_not_look_empty(site, s3, bucket,
     assert raw(site, s3, "GET", f"/?{query}", "", {"Host": f"{bucket}.unknown.test"}).status == 400
 
 
+def test_a_listing_of_a_bucket_with_dots_does_not_look_empty_under_an_unknown_domain(site, s3):
+    s3.create_bucket(Bucket="www.shop.test")
+    refused = raw(site, s3, "GET", "/?delimiter=%2F", "", {"Host": "www.shop.test.unknown.test"})
+    assert refused.status == 400
+    assert "--domain unknown.test" in refused.text
+
+
+def test_a_region_for_which_no_signature_is_valid_is_refused(site):
+    site.kv("s3", "--listen", "127.0.0.1:0", "--region", "eu_west", exits=2)
+
+
 def test_a_virtual_host_under_an_unknown_domain_does_not_reach_another_bucket(site, s3, bucket, at):
     s3.put_object(**at, Body=b"kept")
     for method in "GET", "PUT", "DELETE":

@@ -37,9 +37,6 @@ pub(super) struct Manifest {
     pub(super) began_ms: u64,
     pub(super) ended_ms: u64,
     pub(super) counts: Counts,
-    /// The keys that have, or may have, only delete markers. 0 from earlier releases.
-    #[serde(default)]
-    pub(super) marker_keys: u64,
     /// The result of [`Chain::stored_bytes`] when the backup ended; 0 from earlier releases.
     #[serde(default)]
     pub(super) chain_bytes: u64,

@@ -13,7 +13,7 @@ use clap::Args;
 use kvorum_client::{Client, pinned_names};
 use kvorum_protocol::codec::{Wire, Writer, encode};
 use kvorum_protocol::message::{Bucket, KeyVersions};
-use kvorum_protocol::{BucketName, ContentHash, ErrorClass, Versioning};
+use kvorum_protocol::{BucketName, ContentHash, ErrorClass, Key, Versioning};
 
 use crate::connect::find_and_connect;
 use crate::connect::reports::{nodes_with_unseen_writes, statuses};
@@ -25,7 +25,9 @@ use crate::copy::backup::repository::Repository;
 use crate::copy::backup::source::{Read, Reuse, Source, Stored};
 use crate::copy::disks::{Copies, Disks, Loss};
 use crate::copy::planted::Planted;
-use crate::copy::scan::{ABSENT, Batch, KeyRange, has_value, lower, may_be_only_markers, retry};
+use crate::copy::scan::{
+    ABSENT, BATCH_KEYS, Batch, KeyRange, has_value, lower, may_be_only_markers, retry,
+};
 use crate::copy::write::target::{drop_expired, needs_versioning};
 use crate::copy::{GUARDED_DELETES, buckets, export, is_same_cluster, members};
 use crate::keys::in_flight::InFlight;
@@ -130,7 +132,7 @@ pub(super) async fn run(options: &CreateArguments, output: Output) -> Outcome<()
             return Err(failure);
         }
     };
-    let Backup { chain, is_full, follows_loss, counts, marker_keys, progress, worst, .. } = backup;
+    let Backup { chain, is_full, follows_loss, counts, progress, worst, .. } = backup;
     let base = if is_full { None } else { chain.manifests.first() };
     let manifest = Manifest {
         format: FORMAT,
@@ -144,7 +146,6 @@ pub(super) async fn run(options: &CreateArguments, output: Output) -> Outcome<()
         disks,
         follows_loss,
         counts,
-        marker_keys,
         chain_bytes: 0,
         buckets: saved,
     };
@@ -301,6 +302,25 @@ async fn unless_overtaken<T>(
     result
 }
 
+/// The keys of the previous backup that have more than delete markers.
+#[derive(Default)]
+struct PreviousValues {
+    unexpired: u64,
+    /// Those whose newest version is a delete marker.
+    deleted: u64,
+    /// Those that the listing of an incremental backup could not tell from delete markers, and that the cluster still has.
+    unchanged_and_empty: u64,
+}
+
+/// Counts the keys that still have these digests. One that cannot be read does not count, so that the guard errs towards refusing.
+async fn count_unchanged(client: &Client, bucket: &BucketName, saved: Vec<(Key, u128)>) -> u64 {
+    let (keys, digests): (Vec<Key>, Vec<u128>) = saved.into_iter().unzip();
+    let states = client.bucket_named(bucket.clone()).states(&keys, true).await;
+    let pairs = states.into_iter().zip(digests);
+    pairs.filter(|(state, digest)| state.as_ref().is_ok_and(|it| it.digest == *digest)).count()
+        as u64
+}
+
 /// Refuses another cluster of the same name, and a token that hides buckets. Their backup would become the default for a restore.
 async fn check_source(
     client: &Client,
@@ -364,8 +384,10 @@ struct Backup {
     folder: String,
     files: u64,
     counts: Counts,
-    /// See [`Manifest::marker_keys`].
+    /// The keys that have only delete markers, or that are unchanged and may have only those.
     marker_keys: u64,
+    /// Those of them that the previous backup has in the same state.
+    unchanged_marker_keys: u64,
     /// The other keys that the previous backup has too, without those that were written again with a time to live, such as locks.
     surviving_keys: u64,
     /// The exit code for the keys that were left out.
@@ -413,6 +435,7 @@ impl Backup {
             files: 0,
             counts: Counts::default(),
             marker_keys: 0,
+            unchanged_marker_keys: 0,
             surviving_keys: 0,
             worst: None,
             progress: KeyProgress::begin(output, &format!("Backup {number}"), keys),
@@ -432,7 +455,8 @@ impl Backup {
         // A name with its generation never reaches a later bucket of that name.
         for (pinned, bucket) in pinned_names(&buckets).into_iter().zip(buckets) {
             let name = bucket.name.clone();
-            let before = (self.counts, self.marker_keys, self.surviving_keys, self.worst);
+            let before = (self.counts, self.surviving_keys, self.worst);
+            let markers_before = (self.marker_keys, self.unchanged_marker_keys);
             let patience = deadline(&options.connection);
             let range = KeyRange {
                 client: client.clone(),
@@ -446,7 +470,8 @@ impl Backup {
                     if pinned_names(&export::listed(client).await?).contains(&pinned) {
                         return Err(failure);
                     }
-                    (self.counts, self.marker_keys, self.surviving_keys, self.worst) = before;
+                    (self.counts, self.surviving_keys, self.worst) = before;
+                    (self.marker_keys, self.unchanged_marker_keys) = markers_before;
                     self.output.warn(&format!(
                         "bucket {name} was deleted during the backup, which does not contain it."
                     ));
@@ -512,15 +537,21 @@ impl Backup {
         if Planted::EmptiedClusterBackedUp.is_armed() {
             return Ok(());
         }
-        let mut before = previous.counts.keys.saturating_sub(previous.marker_keys);
+        let mut before = previous.counts.keys.saturating_sub(self.unchanged_marker_keys);
+        let mut surviving = self.surviving_keys;
+        let mut has_deleted_keys = false;
         let number = previous.number;
         // This reads the whole previous backup, so it is done only where it can decide.
-        if self.surviving_keys * 2 < before {
-            before = self.count_unexpired(previous, client.time_ms()).await?;
+        if surviving * 2 < before {
+            let values = self.count_values(previous, client).await?;
+            before = values.unexpired;
+            // `keep` adds no versions beneath a delete marker that the cluster has.
+            has_deleted_keys = values.deleted > 0 && self.marker_keys > self.unchanged_marker_keys;
+            surviving += values.unchanged_and_empty;
         }
-        let missing = before.saturating_sub(self.surviving_keys);
+        let missing = before.saturating_sub(surviving);
         // A queue replaces all its keys too, but has about as many new ones.
-        let is_emptied = self.surviving_keys == 0
+        let is_emptied = surviving == 0
             && before >= GUARDED_DELETES as u64
             && (self.counts.keys - self.marker_keys) * 10 <= before;
         let mut what = format!(
@@ -532,10 +563,13 @@ impl Backup {
             what += ", and enough disks or nodes have changed since then to lose writes";
         }
         if is_emptied || (may_be_lost && missing * 2 > before) {
+            let advice = if has_deleted_keys {
+                "If the cluster has lost them, kv restore --existing replace brings them back, with the old versions of deleted keys. It also overwrites newer values, so first check what the cluster still has."
+            } else {
+                "If the cluster has lost them, kv restore --existing keep brings them back."
+            };
             return Err(Failure::new(ExitCode::Refused, format!("no backup was made: {what}"))
-                .advise(
-                    "If the cluster has lost them, kv restore --existing keep brings them back.",
-                )
+                .advise(advice)
                 .advise("If they were deleted on purpose, continue with --full --no-reuse."));
         }
         if may_be_lost && missing > 0 {
@@ -544,21 +578,33 @@ impl Backup {
         Ok(())
     }
 
-    /// The keys of the previous backup that have not ended by their time to live, and that a listing can tell from delete markers.
-    async fn count_unexpired(&self, previous: &Manifest, now_ms: u64) -> Outcome<u64> {
-        let mut count = 0;
-        for saved in &previous.buckets {
-            let mut cursor = self.chain.cursor(&saved.bucket.name, &Bytes::new());
+    async fn count_values(&self, previous: &Manifest, client: &Client) -> Outcome<PreviousValues> {
+        let mut values = PreviousValues::default();
+        for SavedBucket { bucket, .. } in &previous.buckets {
+            let mut cursor = self.chain.cursor(&bucket.name, &Bytes::new());
+            let mut empty = Vec::new();
             while let Some(key) = cursor.peek().await? {
-                let (_, mut entry) = cursor.take_entry(key).await?;
-                drop_expired(&mut entry.versions, now_ms);
+                let (digest, mut entry) = cursor.take_entry(key).await?;
+                drop_expired(&mut entry.versions, client.time_ms());
+                if !has_value(&entry.versions) {
+                    continue;
+                }
+                values.unexpired += 1;
+                values.deleted += u64::from(entry.versions[0].is_marker);
                 let bytes = entry.versions.iter().map(|it| it.value.size()).sum();
-                if !entry.versions.is_empty() && !may_be_only_markers(&saved.bucket, bytes) {
-                    count += 1;
+                // A full backup has read every key.
+                if !self.is_full && may_be_only_markers(bucket, bytes) {
+                    empty.push((entry.key, digest));
+                }
+                if empty.len() == BATCH_KEYS {
+                    let batch = std::mem::take(&mut empty);
+                    values.unchanged_and_empty +=
+                        count_unchanged(client, &bucket.name, batch).await;
                 }
             }
+            values.unchanged_and_empty += count_unchanged(client, &bucket.name, empty).await;
         }
-        Ok(count)
+        Ok(values)
     }
 
     /// Frees the space of a failed run, which may have filled the disk. The parts of large values stay for the next run.
@@ -627,6 +673,7 @@ impl Backup {
                     self.counts.keys += 1;
                     if may_be_only_markers(&earlier_bucket, bytes) {
                         self.marker_keys += 1;
+                        self.unchanged_marker_keys += 1;
                     } else {
                         self.surviving_keys += 1;
                     }
@@ -681,6 +728,7 @@ impl Backup {
             let survives = digest != ABSENT && before != ABSENT && (lasts || digest == before);
             if digest != ABSENT && !has_value(&entry.versions) {
                 self.marker_keys += 1;
+                self.unchanged_marker_keys += u64::from(digest == before);
             } else if survives {
                 self.surviving_keys += 1;
             }

@@ -1,13 +1,15 @@
 //! Checks the credentials that a service hands out, and marks its failures as its own.
 //!
 //! The library puts credentials into headers, and panics if they do not fit there. It also reports a failed renewal like a failed request
-//! to the store.
+//! to the store, and quotes the service's answer, which may contain a secret.
 
 use std::sync::Arc;
 
 use async_trait::async_trait;
 use object_store::aws::{AwsCredential, AwsCredentialProvider};
 use object_store::{CredentialProvider, Error};
+
+use crate::copy::backup::store_error::{causes, root_cause, status_of};
 
 /// The `store` of an error that comes from the source of the credentials.
 const SOURCE: &str = "credentials";
@@ -16,15 +18,33 @@ const SOURCE: &str = "credentials";
 #[error("they contain a character that no header can have")]
 struct UnusableCredentials;
 
+#[derive(Debug, thiserror::Error)]
+#[error("the token in {0} contains a line end")]
+pub(super) struct UnusableToken(String);
+
+pub(super) fn check_token_file(file: &str) -> Result<(), UnusableToken> {
+    match std::fs::read_to_string(file) {
+        Ok(token) if token.contains(char::is_control) => Err(UnusableToken(file.to_owned())),
+        _ => Ok(()),
+    }
+}
+
 #[derive(Debug)]
-pub(super) struct CheckedCredentials(pub(super) AwsCredentialProvider);
+pub(super) struct CheckedCredentials {
+    pub(super) source: AwsCredentialProvider,
+    /// The source reads this file again for each renewal.
+    pub(super) token_file: Option<String>,
+}
 
 #[async_trait]
 impl CredentialProvider for CheckedCredentials {
     type Credential = AwsCredential;
 
     async fn get_credential(&self) -> Result<Arc<AwsCredential>, Error> {
-        let fetched = self.0.get_credential().await.map_err(of_source)?;
+        if let Some(file) = &self.token_file {
+            check_token_file(file).map_err(of_source)?;
+        }
+        let fetched = self.source.get_credential().await.map_err(of_source)?;
         Ok(Arc::new(AwsCredential {
             key_id: word(&fetched.key_id)?,
             secret_key: word(&fetched.secret_key)?,
@@ -49,4 +69,19 @@ fn of_source(cause: impl std::error::Error + Send + Sync + 'static) -> Error {
 /// Whether a request has failed before it was sent to the store, for lack of credentials.
 pub(super) fn is_of_credentials(error: &Error) -> bool {
     matches!(error, Error::Generic { store: SOURCE, .. })
+}
+
+/// Why there are no credentials, without the text of the service's answer.
+pub(super) fn cause_without_secrets(error: &Error) -> String {
+    let text = error.to_string();
+    if let Some(status) = status_of(error) {
+        let code = text.split_once("<Code>").and_then(|(_, rest)| rest.split_once('<'));
+        let is_word = |code: &&str| code.bytes().all(|byte| byte.is_ascii_alphabetic());
+        let code = code.map(|(code, _)| code).filter(is_word).unwrap_or_default();
+        return format!("the service has answered with status {status} {code}");
+    }
+    if causes(error).any(|cause| cause.is::<serde_json::Error>()) {
+        return "the service's answer is not the expected JSON".to_owned();
+    }
+    root_cause(error)
 }

@@ -30,7 +30,7 @@ use rustix::fs::getxattr;
 use tokio::task::spawn_blocking;
 use tokio::time::{sleep, timeout};
 
-use crate::copy::backup::credentials::is_of_credentials;
+use crate::copy::backup::credentials::{cause_without_secrets, is_of_credentials};
 use crate::copy::backup::s3::credentials_advice;
 use crate::copy::backup::store_error::{
     is_archived, is_bad_sector, is_damage, is_empty_404, is_full, is_missing, is_page_of_proxy,
@@ -106,16 +106,17 @@ impl Repository {
             _ if error.to_string().contains("NoSuchBucket") => ExitCode::Usage,
             _ => ExitCode::Unavailable,
         };
+        if is_of_credentials(error) {
+            let cause = cause_without_secrets(error);
+            let message = format!("cannot get credentials for {}: {}", self.name, cause.trim_end());
+            return Failure::new(code, message).advise(credentials_advice());
+        }
         let cause = root_cause(error);
         let element = |name| Some(cause.split_once(name)?.1.split_once('<')?.0);
         let cause = match element("<Code>") {
             Some(code) => format!("{code} {}", element("<Message>").unwrap_or("")),
             None => cause.clone(),
         };
-        if is_of_credentials(error) {
-            let message = format!("cannot get credentials for {}: {}", self.name, cause.trim_end());
-            return Failure::new(code, message).advise(credentials_advice());
-        }
         let failure = Failure::new(
             code,
             format!("cannot {doing} {}/{file}: {}", self.name, cause.trim_end()),

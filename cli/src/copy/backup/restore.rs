@@ -393,19 +393,34 @@ impl Restore<'_> {
                         bucket.name
                     ));
                 }
-                let interim = buckets::begin_s3_configuration(&self.client, bucket, &found, &wanted).await?;
+                let interim =
+                    buckets::begin_s3_configuration(&self.client, bucket, &found, &wanted).await?;
                 if !found.is_empty() {
                     tokio::time::sleep(buckets::GATEWAY_DELAY).await;
                 }
                 return Ok((interim != wanted).then_some(wanted));
             }
-            None if !found.is_empty() && saved.s3_configuration.as_ref() != Some(&found) => self.output.warn(&format!(
-                "bucket {} keeps its S3 configuration, which is not the backup's. Check that no lifecycle rule expires the restored objects.",
-                bucket.name
-            )),
-            _ => {}
+            None => self.warn_of_kept_configuration(saved, bucket, &found),
         }
         Ok(None)
+    }
+
+    fn warn_of_kept_configuration(&self, saved: &SavedBucket, bucket: &Bucket, found: &Bytes) {
+        if found.is_empty() || saved.s3_configuration.as_ref() == Some(found) {
+            return;
+        }
+        let name = &bucket.name;
+        self.output.warn(&format!(
+            "bucket {name} keeps its S3 configuration, which is not the backup's. Check that no lifecycle rule expires the restored objects."
+        ));
+        if kvorum_s3::has_other_public_acl(
+            found,
+            saved.s3_configuration.as_deref().unwrap_or_default(),
+        ) {
+            self.output.warn(&format!(
+                "bucket {name} has a public ACL that the backup lacks, and the restored keys come under it. Remove it if they are private."
+            ));
+        }
     }
 
     /// Whether the bucket will have keys that are not from the backup.

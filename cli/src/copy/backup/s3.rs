@@ -10,7 +10,7 @@ use object_store::prefix::PrefixStore;
 use object_store::{ClientConfigKey, Error, RetryConfig};
 use tokio::time::timeout;
 
-use crate::copy::backup::credentials::CheckedCredentials;
+use crate::copy::backup::credentials::{CheckedCredentials, check_token_file};
 use crate::copy::backup::proxy_pages::CheckingConnector;
 use crate::copy::backup::repository::Repository;
 use crate::copy::backup::store_error::root_cause;
@@ -138,8 +138,10 @@ async fn open_at(endpoint: &str, name: &str, (bucket, path): (&str, &str)) -> Ou
         Repository::new(Arc::new(PrefixStore::new(store, path.clone())), name, None)
     };
     let store = builder.clone().build().map_err(unusable)?;
-    let credentials: AwsCredentialProvider =
-        Arc::new(CheckedCredentials(Arc::clone(store.credentials())));
+    let credentials: AwsCredentialProvider = Arc::new(CheckedCredentials {
+        source: Arc::clone(store.credentials()),
+        token_file: token_file(),
+    });
     let builder = builder.with_credentials(Arc::clone(&credentials));
     let store = builder.clone().build().map_err(unusable)?;
     check_services(&repository_in(store), &credentials, endpoint).await?;
@@ -194,6 +196,12 @@ fn check_bucket(name: &str, bucket: &str) -> Outcome<()> {
         ))
 }
 
+/// The file with the token for a container's credential service, unless the credentials are given.
+fn token_file() -> Option<String> {
+    let are_given = CREDENTIALS[0].iter().all(is_set);
+    variable("AWS_CONTAINER_AUTHORIZATION_TOKEN_FILE").filter(|_| !are_given)
+}
+
 fn check_credentials(name: &str) -> Outcome<()> {
     for word in WORDS {
         if variable(word).is_some_and(|it| !it.bytes().all(|byte| byte.is_ascii_graphic())) {
@@ -209,13 +217,9 @@ fn check_credentials(name: &str) -> Outcome<()> {
     if variable(content_type).is_some_and(|it| it.contains(char::is_control)) {
         return Err(Failure::usage(format!("{content_type} contains a line end")));
     }
-    if !CREDENTIALS[0].iter().all(is_set)
-        && let Some(file) = variable("AWS_CONTAINER_AUTHORIZATION_TOKEN_FILE")
-        && std::fs::read_to_string(&file).is_ok_and(|token| token.contains(char::is_control))
-    {
-        return Err(
-            Failure::usage(format!("the token in {file} contains a line end")).advise("Remove it.")
-        );
+    if let Some(file) = token_file() {
+        check_token_file(&file)
+            .map_err(|it| Failure::usage(it.to_string()).advise("Remove it."))?;
     }
     if chosen_credentials().is_some() {
         return Ok(());

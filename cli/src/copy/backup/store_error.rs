@@ -28,7 +28,7 @@ fn has_code(error: &Error, codes: &[&str]) -> bool {
     codes.iter().any(|code| text.contains(&format!("<Code>{code}</Code>")))
 }
 
-fn causes(error: &Error) -> impl Iterator<Item = &(dyn std::error::Error + 'static)> {
+pub(super) fn causes(error: &Error) -> impl Iterator<Item = &(dyn std::error::Error + 'static)> {
     std::iter::successors(Some(error as &dyn std::error::Error), |it| it.source())
 }
 

@@ -3,25 +3,29 @@
 //! A scan skips a key only if both digests equal a saved pair. Comparing only the source's would overlook a write to the target that timed
 //! out and was applied later. A scan's deletes come last, so that it can refuse to delete most of the copy.
 //!
+//! A listed key may have no value: a stale replica lists a deleted key, and delete markers look like empty values. Such keys are read
+//! before they count as present.
+//!
 //! A digest does not show that a large value's fragments are gone, and no node reports a value of which it has none. So a scan reads the
 //! target's large values after the target has lost disks. With `--overwrite`, it reads those that have no saved pair.
 
 use std::fs::{self, File};
-use std::io::{self, BufReader, BufWriter, Seek};
+use std::io::{self, BufReader, BufWriter};
 use std::sync::Arc;
 use std::time::Instant;
 
 use futures_util::future::{join, join_all};
 use kvorum_protocol::Key;
-use kvorum_protocol::message::{KeyDigest, KeyVersion};
+use kvorum_protocol::message::KeyDigest;
 use tokio::time::sleep;
 
 use crate::copy::GUARDED_DELETES;
 use crate::copy::disks::Loss;
 use crate::copy::mirror::bucket::{BucketMirror, Copied};
+use crate::copy::mirror::key_file::KeyFile;
 use crate::copy::mirror::state::{Pair, read_pair, write_pair};
 use crate::copy::scan::{
-    BATCH_KEYS, Batch, RETRY_PAUSE, Scan, has_value, lower, may_be_only_markers,
+    Batch, RETRY_PAUSE, Scan, expires_soon, has_value, lower, may_be_only_markers,
 };
 use crate::keys::in_flight::InFlight;
 use crate::terminal::exit_code::ExitCode;
@@ -32,13 +36,43 @@ use crate::terminal::output::units;
 /// A scan's batch also ends after skipping this many keys, whose pairs it holds.
 const SKIPPED_KEYS: usize = 10_000;
 
-/// A key that expires this soon, such as a lock's lease, is not worth stopping the mirror for.
-const EXPIRES_SOON_MS: u64 = 10 * 60 * 1_000;
+/// The target's keys, as a scan has found them.
+struct TargetKeys {
+    /// Those that may have a value only in the target.
+    extra: KeyFile,
+    /// The number of the others that certainly have a value.
+    values: usize,
+    /// The rest.
+    unclear: KeyFile,
+}
 
-/// The keys that may have a value only in the target, in a temporary file.
-struct Extra {
-    file: File,
-    deletes: Deletes,
+impl TargetKeys {
+    /// Counts a key that the source has too. `shows_value` is about the target's.
+    fn add_shared(&mut self, key: Key, shows_value: bool) -> io::Result<()> {
+        if !shows_value {
+            return self.unclear.push(key);
+        }
+        self.values += 1;
+        Ok(())
+    }
+
+    /// Sorts in the keys of a finished batch, and saves its pairs.
+    fn add_batch(&mut self, batch: CopiedBatch, pairs: &mut BufWriter<File>) -> io::Result<()> {
+        for key in batch.emptied {
+            self.extra.push(key)?;
+        }
+        self.values += batch.values;
+        batch.pairs.iter().try_for_each(|pair| write_pair(pairs, pair))
+    }
+}
+
+/// A batch of a scan, once it is copied.
+#[derive(Default)]
+struct CopiedBatch {
+    pairs: Vec<Pair>,
+    /// Of the keys that had to be read first: those that have a value only in the target, and the number with one in both clusters.
+    emptied: Vec<Key>,
+    values: usize,
 }
 
 /// How many of the target's keys a scan would delete.
@@ -46,6 +80,14 @@ struct Extra {
 struct Deletes {
     keys: usize,
     of: usize,
+}
+
+impl Deletes {
+    /// A refused scan has copied the source's new keys. They must not make the same deletes look like a minority.
+    fn of_at_most(self, refused_of: Option<usize>) -> Deletes {
+        let of = refused_of.map_or(self.of, |refused_of| self.of.min(refused_of).max(self.keys));
+        Deletes { of, ..self }
+    }
 }
 
 impl BucketMirror {
@@ -63,23 +105,21 @@ impl BucketMirror {
         self.status.begin_scan(bucket);
         self.clone().replace_lost_copies(began).await;
         let unwritable = |error| Failure::file("write", &self.pairs, &error);
-        let mut extra = self.compare(follows_loss).await.map_err(unwritable)?;
-        // A refused scan has copied the source's new keys. They must not make the same deletes look like a minority.
+        let mut found = self.compare(follows_loss).await.map_err(unwritable)?;
         let refusal = self.pairs.with_extension("refused");
         let earlier = read_state(&refusal)?.and_then(|it| String::from_utf8(it).ok()?.parse().ok());
-        if let Some(earlier) = earlier {
-            extra.deletes.of = extra.deletes.of.min(earlier).max(extra.deletes.keys);
-        }
+        let at_worst = Deletes { keys: found.extra.len(), of: found.extra.len() + found.values };
         let is_guarded = !self.overwrite && !self.only_compares;
-        if is_guarded && self.are_too_many(extra.deletes).await {
-            let deletes = self.count_deletes(&extra).await.map_err(unwritable)?;
+        if is_guarded && self.are_too_many(at_worst.of_at_most(earlier)).await {
+            let deletes = self.count_deletes(&mut found).await.map_err(unwritable)?;
+            let deletes = deletes.of_at_most(earlier);
             if self.are_too_many(deletes).await {
-                write_state(&refusal, extra.deletes.of.to_string().as_bytes())?;
+                write_state(&refusal, deletes.of.to_string().as_bytes())?;
                 return Err(self.refusal(deletes, self.guard.loss(&disks)));
             }
         }
         let mut deletes = InFlight::new();
-        for keys in extra.batches().map_err(unwritable)? {
+        for keys in found.extra.batches().map_err(unwritable)? {
             let delete = self.clone().copy_listed(keys.map_err(unwritable)?, Vec::new());
             deletes.begin(Batch::<Key>::new().weight(), delete).await;
         }
@@ -126,40 +166,42 @@ impl BucketMirror {
 
     /// Copies the source's keys that differ from their saved pairs, and saves the new pairs. No pair counts if the scan `follows_loss` in
     /// the target.
-    async fn compare(self: &Arc<Self>, follows_loss: bool) -> io::Result<Extra> {
+    async fn compare(self: &Arc<Self>, follows_loss: bool) -> io::Result<TargetKeys> {
         let new = self.pairs.with_extension("new");
         let mut old = BufReader::new(File::open(&self.pairs)?);
         let pairs = std::iter::from_fn(move || read_pair(&mut old).ok());
         let mut saved = pairs.take_while(|_| !follows_loss).peekable();
         let mut out = BufWriter::new(create_state(&new)?);
-        let mut extra = BufWriter::new(tempfile::tempfile_in(new.with_file_name("."))?);
-        let mut keys = 0;
-        let mut of = 0;
+        let key_file = || KeyFile::in_directory(&new.with_file_name("."));
+        let mut found = TargetKeys { extra: key_file()?, values: 0, unclear: key_file()? };
         let mut ours = self.source.scan();
         let mut theirs = self.copier.target.range.scan();
         let mut copies = InFlight::new();
         loop {
             let mut batch = Batch::new();
             let mut skipped = Vec::new();
+            let mut doubted = Vec::new();
             while batch.has_room()
                 && skipped.len() < SKIPPED_KEYS
                 && let Some(key) = lower(self.peek(&mut ours).await, self.peek(&mut theirs).await)
             {
                 while saved.next_if(|(saved, _)| *saved < key).is_some() {}
                 let target = theirs.take(&key);
-                let has_target_value = target.as_ref().is_some_and(|it| self.shows_value(it));
-                let source = ours.take(&key).filter(|it| self.shows_value(it) || !has_target_value);
-                if has_target_value || source.is_none() {
-                    of += 1;
-                }
-                let Some(source) = source else {
-                    keys += 1;
-                    write_pair(&mut extra, &(key, [0; 2]))?;
+                let Some(source) = ours.take(&key) else {
+                    found.extra.push(key)?;
                     continue;
                 };
-                let listed = [source.digest, target.and_then(|it| it.digest)];
-                match saved.next_if(|(saved, digests)| *saved == key && digests.map(Some) == listed)
-                {
+                let listed = [source.digest, target.as_ref().and_then(|it| it.digest)];
+                let pair =
+                    saved.next_if(|(saved, digests)| *saved == key && digests.map(Some) == listed);
+                match target {
+                    Some(_) if pair.is_none() && !self.shows_value(&source) => {
+                        doubted.push(key.clone());
+                    }
+                    Some(target) => found.add_shared(key.clone(), self.shows_value(&target))?,
+                    None => {}
+                }
+                match pair {
                     Some(pair) => {
                         self.status.count(|it| &mut it.unchanged);
                         skipped.push(pair);
@@ -173,25 +215,47 @@ impl BucketMirror {
             if follows_loss || self.overwrite {
                 self.marks().damaged.extend(batch.items.iter().cloned());
             }
-            let ended =
-                copies.begin(batch.weight(), self.clone().copy_listed(batch.items, skipped)).await;
-            for pair in ended.iter().flatten() {
-                write_pair(&mut out, pair)?;
+            let weight = batch.weight();
+            let copy = self.clone().copy_unless_emptied(batch.items, doubted, skipped);
+            for ended in copies.begin(weight, copy).await {
+                found.add_batch(ended, &mut out)?;
             }
         }
-        while let Some(pairs) = copies.next().await {
-            for pair in &pairs {
-                write_pair(&mut out, pair)?;
-            }
+        while let Some(ended) = copies.next().await {
+            found.add_batch(ended, &mut out)?;
         }
         out.into_inner()?;
         fs::rename(new, &self.pairs)?;
-        Ok(Extra { file: extra.into_inner()?, deletes: Deletes { keys, of } })
+        Ok(found)
     }
 
-    /// Whether a listed key certainly has more than delete markers.
+    /// Whether a listed key certainly has a value: its replicas agree, and it has more than delete markers.
     fn shows_value(&self, listed: &KeyDigest) -> bool {
-        !may_be_only_markers(&self.source_bucket, listed.value_bytes)
+        listed.digest.is_some() && !may_be_only_markers(&self.source_bucket, listed.value_bytes)
+    }
+
+    /// Copies a batch, except for those `doubted` keys that may have a value only in the target.
+    async fn copy_unless_emptied(
+        self: Arc<Self>,
+        mut keys: Vec<Key>,
+        doubted: Vec<Key>,
+        pairs: Vec<Pair>,
+    ) -> CopiedBatch {
+        let mut batch = CopiedBatch::default();
+        let (ours, theirs) =
+            join(self.source.read(&doubted), self.copier.target.range.read(&doubted)).await;
+        for (key, (ours, theirs)) in doubted.into_iter().zip(ours.into_iter().zip(theirs)) {
+            let is_in_source = ours.is_ok_and(|it| has_value(&it.versions));
+            let may_be_in_target = theirs.map_or(true, |it| has_value(&it.versions));
+            match (is_in_source, may_be_in_target) {
+                (false, true) => batch.emptied.push(key),
+                (true, true) => batch.values += 1,
+                (_, false) => {}
+            }
+        }
+        keys.retain(|key| batch.emptied.binary_search(key).is_err());
+        batch.pairs = self.copy_listed(keys, pairs).await;
+        batch
     }
 
     /// The next key of a listing, however long its cluster is unavailable. It waits while many keys have failed.
@@ -232,44 +296,32 @@ impl BucketMirror {
         pairs
     }
 
-    /// Counts the extra keys again, without those whose deletion or creation the source has reported during the scan. A key that
-    /// expires soon is left out of the total too.
-    async fn count_deletes(&self, extra: &Extra) -> io::Result<Deletes> {
+    /// Counts the keys that have a value only in the target, without those whose deletion or creation the source has reported during the
+    /// scan. The total omits the keys that have only delete markers, or expire soon.
+    async fn count_deletes(&self, found: &mut TargetKeys) -> io::Result<Deletes> {
         let listed_ms = self.changes.now_ms();
         while self.changes.queue().read_through_ms() <= listed_ms {
             sleep(RETRY_PAUSE).await;
         }
-        let soon_ms = self.copier.target.range.client.time_ms() + EXPIRES_SOON_MS;
-        let expires_soon =
-            |it: &KeyVersion| it.value.expires_at_ms.is_some_and(|at_ms| at_ms <= soon_ms);
-        let mut deletes = Deletes { keys: 0, of: extra.deletes.of };
-        for keys in extra.batches()? {
+        let target = &self.copier.target.range;
+        let mut deletes = Deletes { keys: 0, of: found.values };
+        for keys in found.unclear.batches()? {
+            let states = target.read(&keys?).await.into_iter().flatten();
+            deletes.of += states.filter(|it| has_value(&it.versions)).count();
+        }
+        for keys in found.extra.batches()? {
             let keys = keys?;
-            let (ours, theirs) =
-                join(self.source.read(&keys), self.copier.target.range.read(&keys)).await;
+            let (ours, theirs) = join(self.source.read(&keys), target.read(&keys)).await;
             for (ours, theirs) in ours.into_iter().zip(theirs) {
-                if ours.is_ok_and(|it| has_value(&it.versions)) {
-                    continue;
-                }
                 match theirs {
+                    _ if ours.is_ok_and(|it| has_value(&it.versions)) => deletes.of += 1,
                     Ok(state) if !has_value(&state.versions) => {}
-                    Ok(state) if state.versions.iter().all(expires_soon) => deletes.of -= 1,
+                    Ok(state) if expires_soon(&state.versions, target.client.time_ms()) => {}
                     // A key that cannot be read counts too, so that the guard errs towards stopping.
-                    _ => deletes.keys += 1,
+                    _ => (deletes.keys, deletes.of) = (deletes.keys + 1, deletes.of + 1),
                 }
             }
         }
         Ok(deletes)
-    }
-}
-
-impl Extra {
-    fn batches(&self) -> io::Result<impl Iterator<Item = io::Result<Vec<Key>>>> {
-        let mut input = BufReader::new(&self.file);
-        input.rewind()?;
-        let keys = self.deletes.keys;
-        Ok((0..keys).step_by(BATCH_KEYS).map(move |first| {
-            (first..keys.min(first + BATCH_KEYS)).map(|_| Ok(read_pair(&mut input)?.0)).collect()
-        }))
     }
 }

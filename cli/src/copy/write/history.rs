@@ -92,7 +92,8 @@ impl KeyWrite<'_> {
     /// `wanted` has the newest version first.
     pub(super) async fn write_history(&mut self, wanted: &[Value]) -> Outcome<Done> {
         let mut may_fill_gap = true;
-        // Each round but the last finds a version that the source has lost, or fills a gap.
+        let mut has_undeleted = false;
+        // Each round but the last finds a version that the source has lost, fills a gap, or gives a deleted key its value back.
         loop {
             let is_lost = |value: &&Value| value.dot.is_some_and(|dot| self.lost.contains(&dot));
             let (lost, intact): (Vec<&Value>, Vec<&Value>) = wanted.iter().partition(is_lost);
@@ -128,7 +129,15 @@ impl KeyWrite<'_> {
                     plan = match current {
                         Some(current) => self.plan_newer(&intact, current).await?,
                         None if wanted[0].is_marker => return Ok(Done::Kept),
-                        None => return self.undelete(&wanted[0]).await,
+                        None if has_undeleted => return Ok(self.done()),
+                        None => match self.undelete(&wanted[0]).await? {
+                            // Newer versions than the delete marker may be missing beneath it.
+                            Done::Written => {
+                                (has_undeleted, may_fill_gap) = (true, true);
+                                continue;
+                            }
+                            done => return Ok(done),
+                        },
                     };
                     if plan.appends.is_empty() {
                         return Ok(if self.has_written { Done::Written } else { Done::Kept });
