@@ -17,7 +17,6 @@
 
 use std::cmp::Reverse;
 use std::collections::VecDeque;
-use std::ops::ControlFlow;
 
 use super::page::Page;
 use super::pages::{Bound, Pages};
@@ -151,8 +150,5 @@ impl Journal {
 
 /// Applies a journal entry's changes to the pages in memory.
 pub(super) fn play(changes: &Page, pages: &mut Pages) {
-    let ControlFlow::<std::convert::Infallible>::Continue(()) = changes.visit(&[], |key, value| {
-        pages.set(key, value, |_| {});
-        ControlFlow::Continue(())
-    });
+    changes.for_each(|key, value| pages.set(key, value, |_| {}));
 }

@@ -1,8 +1,5 @@
 //! The index in memory: its entries, and their keys in the second order.
 
-use std::convert::Infallible;
-use std::ops::ControlFlow;
-
 use super::encoding::decode_entry;
 use super::ordered_keys::OrderedKeys;
 use super::page::Page;
@@ -26,7 +23,7 @@ impl Memory {
         let mut ordered = OrderedKeys::new();
         let mut next = Some(Bound::new());
         while let Some(bound) = next {
-            for_each(pages.page_of(&bound), |key, value| ordered.set(key, listed(key, value)));
+            pages.page_of(&bound).for_each(|key, value| ordered.set(key, listed(key, value)));
             next = pages.bound_above(&bound);
         }
         Memory { pages, ordered }
@@ -34,7 +31,7 @@ impl Memory {
 
     /// Applies the changes of a journal entry. An overwrite leaves the second order alone.
     pub(super) fn apply(&mut self, changes: &Page) {
-        for_each(changes, |key, value| {
+        changes.for_each(|key, value| {
             let after = listed(key, value);
             self.pages.set(key, value, |old| {
                 if listed(key, old) != after {
@@ -47,11 +44,4 @@ impl Memory {
     pub(super) fn bytes(&self) -> usize {
         self.pages.memory_bytes() + self.ordered.memory_bytes()
     }
-}
-
-fn for_each(page: &Page, mut visit: impl FnMut(&[u8], &[u8])) {
-    let ControlFlow::<Infallible>::Continue(()) = page.visit(&[], |key, value| {
-        visit(key, value);
-        ControlFlow::Continue(())
-    });
 }

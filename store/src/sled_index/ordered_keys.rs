@@ -56,10 +56,7 @@ fn count_live(value: &[u8]) -> usize {
 impl CountedPage {
     fn of(page: Page) -> CountedPage {
         let mut live = 0;
-        let _ = page.visit(&[], |_, value| {
-            live += count_live(value);
-            ControlFlow::<()>::Continue(())
-        });
+        page.for_each(|_, value| live += count_live(value));
         CountedPage { page, live }
     }
 }

@@ -9,6 +9,7 @@
 //! alone, and never reconstructs a key.
 
 use std::cmp::Ordering;
+use std::convert::Infallible;
 use std::hint::black_box;
 use std::ops::{ControlFlow, Range};
 
@@ -245,6 +246,13 @@ impl Page {
             (_, _, false) => {}
         }
         Some((bytes, old))
+    }
+
+    pub(super) fn for_each(&self, mut visit: impl FnMut(&[u8], &[u8])) {
+        let ControlFlow::<Infallible>::Continue(()) = self.visit(&[], |key, value| {
+            visit(key, value);
+            ControlFlow::Continue(())
+        });
     }
 
     /// Visits the keys from `start` on, until the visitor breaks.
