@@ -12,6 +12,7 @@ import termios
 import time
 
 import botocore
+import pytest
 from harness import KV, MIB, client, code, metrics, until
 from support import Writers, change, contents, fill
 
@@ -897,7 +898,8 @@ def test_a_few_keys_are_guarded_if_the_source_has_nothing_but_delete_markers(clu
     east.kv(*mirror, exits=5)
 
 
-def test_a_stale_node_does_not_hide_that_a_bucket_was_emptied(cluster):
+@pytest.mark.parametrize("returns_late", [False, True])
+def test_a_stale_node_does_not_hide_that_a_bucket_was_emptied(cluster, returns_late):
     east, west = cluster(3), cluster(1)
     mirror = "mirror", *west.as_target()
     east.kv("bucket", "create", "docs", "--rule", "consensus")
@@ -905,10 +907,18 @@ def test_a_stale_node_does_not_hide_that_a_bucket_was_emptied(cluster):
     east.kv(*mirror, "--once")
     east.kill(["n3"])
     east.kv("delete", "--prefix", "doc/", "--yes", "-b", "docs")
-    east.kill(["n1", "n2"])
-    for name in "n2", "n3":
-        east.start_node(name)
-    east.eventually(*mirror, exits=5)
+    if returns_late:
+        running = east.start(*mirror)["process"]
+        # The first scan cannot end while the target is frozen.
+        os.kill(west.nodes["n1"]["pid"], signal.SIGSTOP)
+        east.restart("n3")
+        os.kill(west.nodes["n1"]["pid"], signal.SIGCONT)
+        assert running.wait(120) == 5
+    else:
+        east.kill(["n1", "n2"])
+        for name in "n2", "n3":
+            east.start_node(name)
+        east.run("timeout", 120, KV, *mirror, exits=5)
     assert len(west.values("-b", "docs")) == 300
 
 

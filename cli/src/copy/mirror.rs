@@ -135,6 +135,9 @@ async fn run_until_stopped(
     // Dropping the set ends its task.
     let _following = JoinSet::from_iter([mirror.nodes.clone().follow_source()]);
     let handoff = if options.once { mirror.await_handoff(patience).await } else { Ok(()) };
+    if !options.once && !options.overwrite && mirror.state.knows_any_bucket()? {
+        mirror.await_stale_nodes(patience).await;
+    }
     mirror.warn_of_target().await;
     let left_out = mirror.start_buckets(patience).await?;
     mirror.warn_of_extra_buckets().await;
@@ -297,6 +300,19 @@ impl Mirror<'_> {
             sleep(CHECK_EVERY).await;
         }
         Ok(())
+    }
+
+    /// A node that catches up reports the deletes that it had missed as new ones. They would be copied before a scan could count them.
+    async fn await_stale_nodes(&self, patience: Duration) {
+        let began = Instant::now();
+        while let Some(obstacle) = self.nodes.source_obstacle(Purpose::Scan).await {
+            if began.elapsed() >= patience {
+                return self.status.remarks.warn(&format!(
+                    "{obstacle}. The mirror starts anyway, but may not notice if a bucket was emptied since its last run."
+                ));
+            }
+            sleep(CHECK_EVERY).await;
+        }
     }
 
     /// Ends only with `--once`.

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeSet, VecDeque};
 use std::path::PathBuf;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
@@ -23,7 +23,7 @@ use crate::copy::mirror::nodes::Nodes;
 use crate::copy::mirror::state::Pair;
 use crate::copy::mirror::status::{Lost, Status};
 use crate::copy::planted::Planted;
-use crate::copy::scan::{ABSENT, BATCH_KEYS, KeyRange, RETRY_PAUSE};
+use crate::copy::scan::{ABSENT, BATCH_KEYS, KeyRange, RETRY_PAUSE, has_value};
 use crate::copy::write::target::{Copier, Wanted, Written};
 use crate::copy::write::value::LargeValues;
 use crate::copy::write::{Done, Doubts, Existing};
@@ -65,6 +65,8 @@ pub(super) struct BucketMirror {
     marks: Mutex<Marks>,
     /// When a scan was last repeated, by the clock of `changes`.
     repeated_at_ms: AtomicU64,
+    /// The number of nodes that had not answered when the first scan began. It is 0 once that scan has passed its guard.
+    pub(super) absent_at_start: AtomicUsize,
 }
 
 /// What is known about keys in the queue, until they are finished.
@@ -93,6 +95,8 @@ enum Step {
     Keep(Lost),
     /// It waits for its turn among the large values.
     Wait,
+    /// It is deleted in the source, and a scan that is already due decides on that.
+    LeaveToScan,
     Write(Box<Wanted>, u128),
 }
 
@@ -139,6 +143,7 @@ impl BucketMirror {
             large_copies: Semaphore::new(LARGE_COPIES),
             marks: Mutex::default(),
             repeated_at_ms: AtomicU64::new(0),
+            absent_at_start: AtomicUsize::new(0),
         })
     }
 
@@ -153,6 +158,7 @@ impl BucketMirror {
         let mut scan = JoinSet::new();
         let mut waiting = VecDeque::new();
         let mut scan_due = Instant::now() + SCAN_EVERY;
+        let mut is_first_scan = true;
         // Dropping a set ends its tasks.
         let _lost_copies = JoinSet::from_iter([self.clone().follow_lost_copies()]);
         loop {
@@ -161,6 +167,9 @@ impl BucketMirror {
                 && self.changes.has_positions()
                 && (self.changes.queue().begin_scan() || Instant::now() >= scan_due)
             {
+                if std::mem::take(&mut is_first_scan) {
+                    self.absent_at_start.store(self.count_absent(), Ordering::Relaxed);
+                }
                 scan.spawn(self.clone().scan());
             }
             while batches.len() < BATCHES {
@@ -192,6 +201,20 @@ impl BucketMirror {
                 },
             }
         }
+    }
+
+    /// The source's nodes that have never answered a poll.
+    fn count_absent(&self) -> usize {
+        self.changes.queue().unheard(0).count()
+    }
+
+    /// Whether a reported delete may be one from before the mirror's start, which the first scan has yet to count.
+    ///
+    /// A node that catches up reports the deletes that it had missed. Its first answer has made another scan due.
+    fn may_be_old_delete(&self, key: &Key) -> bool {
+        !self.overwrite
+            && self.count_absent() < self.absent_at_start.load(Ordering::Relaxed)
+            && !self.marks().scanned.contains(key)
     }
 
     /// Starts another scan, because the earlier ones may have missed differences that they should have found.
@@ -280,6 +303,7 @@ impl BucketMirror {
                     copied.equal.push((key, digests));
                 }
                 Ok(Step::Keep(lost)) => self.finish(&key, Some(lost)),
+                Ok(Step::LeaveToScan) => self.changes.queue().finish(&key, true),
                 Ok(Step::Wait) => copied.large.push(key),
                 Ok(Step::Write(wanted, digest)) => {
                     writes.push(*wanted);
@@ -358,6 +382,9 @@ impl BucketMirror {
         };
         if !with_large && has_large(&ours.versions) {
             return Ok(Step::Wait);
+        }
+        if !has_value(&ours.versions) && self.may_be_old_delete(key) {
+            return Ok(Step::LeaveToScan);
         }
         let is_damaged = self.marks().damaged.contains(key);
         let entry = KeyVersions { key: key.clone(), versions: ours.versions };

@@ -12,6 +12,7 @@
 use std::fs::{self, File};
 use std::io::{self, BufReader, BufWriter};
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Instant;
 
 use futures_util::future::{join, join_all};
@@ -118,6 +119,7 @@ impl BucketMirror {
                 return Err(self.refusal(deletes, self.guard.loss(&disks)));
             }
         }
+        self.absent_at_start.store(0, Ordering::Relaxed);
         let mut deletes = InFlight::new();
         for keys in found.extra.batches().map_err(unwritable)? {
             let delete = self.clone().copy_listed(keys.map_err(unwritable)?, Vec::new());

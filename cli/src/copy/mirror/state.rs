@@ -89,6 +89,12 @@ impl State {
         self.path(bucket).exists()
     }
 
+    pub(super) fn knows_any_bucket(&self) -> Outcome<bool> {
+        let files = bucket_files(&self.directory)
+            .map_err(|error| Failure::file("read", &self.directory, &error))?;
+        Ok(files.iter().any(|file| file.extension().is_some_and(|it| it == "pairs")))
+    }
+
     fn generation_path(&self, bucket: &BucketName) -> PathBuf {
         self.directory.join(format!("{}.generation", bucket.plain()))
     }
