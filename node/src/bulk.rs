@@ -7,10 +7,11 @@
 //!
 //! It makes no decisions about records. To learn whether a value is still live, it queries the engine as a client would.
 //!
-//! Readers ask all members for fragment locations, so reads do not depend on the layout. After a layout change, fragments migrate in the
+//! Readers ask all members if the preferred ones lack a fragment, so reads do not depend on the layout. After a layout change, fragments migrate in the
 //! background (`maintenance`), and the machine reports to the engine how many remain.
 
 mod holder;
+mod inventory;
 mod maintenance;
 mod message;
 mod placement;
@@ -21,12 +22,13 @@ mod tolerance;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
+use bytes::Bytes;
 use kvorum_protocol::message::{
     ArgumentKind, Features, GetRange, LargeValueStatus, LimitKind, PlacePart, Placed, Repair,
-    RepairTarget, Request, RequestError, Response,
+    RepairTarget, Request, RequestError, Response, ValueCount,
 };
-use kvorum_protocol::{PartPlace, RecordKey, limits as bounds};
-use kvorum_ring::{KeyHash, NodeId};
+use kvorum_protocol::{Actor, PartPlace, RecordKey, limits as bounds};
+use kvorum_ring::{KeyHash, NodeId, PartitionId};
 use kvorum_store::limits::{SCRUB_BYTES_PER_S, SCRUB_EVERY_MS};
 use kvorum_store::{FragmentDone, FragmentHead, FragmentJob, FragmentName, Now};
 
@@ -35,7 +37,9 @@ pub use placement::row;
 pub use tolerance::{Policy, Tolerance};
 
 use crate::bulk::holder::{Holder, Reaction, Requester};
+use crate::bulk::inventory::Inventory;
 use crate::bulk::maintenance::backlog::Risk;
+use crate::bulk::maintenance::monitor::Monitor;
 use crate::bulk::maintenance::repair::RepairValues;
 use crate::bulk::maintenance::round::Round;
 use crate::bulk::maintenance::startup::{Startup, Step};
@@ -76,6 +80,13 @@ pub struct BulkOptions {
     pub scrub_bytes_per_s: u64,
     /// Milliseconds from the start of one scrub pass to the start of the next.
     pub scrub_every_ms: u64,
+    /// Whether maintenance skips the values that it has found in place, and reads try the preferred holders first. If false, the node
+    /// visits every value in every round, as it does beside a member of an earlier release.
+    pub trusts_placements: bool,
+    /// The duration of the slow pass over all values, in milliseconds.
+    pub slow_pass_ms: u64,
+    /// A comparison splits a range that has more placements than this.
+    pub listed_placements: usize,
     /// The planted bug to enable, in builds that include them.
     pub planted: Option<Planted>,
 }
@@ -93,6 +104,9 @@ impl Default for BulkOptions {
             hand_over_ms: limits::HAND_OVER_MS,
             scrub_bytes_per_s: SCRUB_BYTES_PER_S,
             scrub_every_ms: SCRUB_EVERY_MS,
+            trusts_placements: true,
+            slow_pass_ms: limits::SLOW_PASS_MS,
+            listed_placements: limits::LISTED_PLACEMENTS,
             planted: None,
         }
     }
@@ -153,6 +167,15 @@ pub enum BulkInput {
     FullySynced(u64),
     /// The store has begun a rebuild. The lost records may include hints, so the disk counts as new again.
     RecordsLost,
+    /// The store has replaced or deleted a large value.
+    Replaced {
+        /// The hash of its key.
+        key: KeyHash,
+        /// Its upload.
+        upload: Actor,
+        /// The partitions of its parts.
+        partitions: Vec<PartitionId>,
+    },
     /// Members or layout changed.
     View(Arc<ClusterView>),
     /// Time passed.
@@ -206,6 +229,13 @@ pub enum BulkEffect {
         job: u64,
         /// What to do.
         what: FragmentJob,
+    },
+    /// Keep these bytes for the next [`Bulk::open`], in place of earlier ones. They may be lost or corrupted.
+    SavePlacements {
+        /// The slice of the inventory that they describe.
+        slice: u16,
+        /// Its placements.
+        bytes: Bytes,
     },
 }
 
@@ -265,6 +295,8 @@ enum Origin {
     Task(u64),
     /// The maintenance round.
     Round,
+    /// The monitor, whose comparisons record their own outcome.
+    Monitor,
 }
 
 struct Running {
@@ -293,6 +325,7 @@ pub struct Bulk {
     /// Sum of the running tasks' `bytes`.
     bytes: usize,
     round: Round,
+    monitor: Monitor,
     startup: Startup,
     record_losses: u64,
     /// Earliest time for the next `CannotWrite` broadcast, in monotonic nanoseconds.
@@ -313,15 +346,34 @@ impl Bulk {
         view: Arc<ClusterView>,
         held: Vec<FragmentName>,
     ) -> Bulk {
+        Bulk::open(me, options, seed, view, held, [])
+    }
+
+    /// Like [`Bulk::new`], with the bytes of each slice's last [`BulkEffect::SavePlacements`].
+    pub fn open(
+        me: NodeId,
+        options: BulkOptions,
+        seed: u64,
+        view: Arc<ClusterView>,
+        held: Vec<FragmentName>,
+        saved: impl IntoIterator<Item = Bytes>,
+    ) -> Bulk {
         let mut draws = Draws { seed, drawn: 0 };
         // Start at a random number, so that replies meant for an earlier run match no task.
         let next_task = draws.next() >> 1;
         let mut startup = Startup::new(me, next_task, options.planted);
         startup.set_new_disk(held.is_empty());
-        let mut holder =
-            Holder::new(held, KeyHash(u128::from(draws.next()) << 64), options.planted);
+        let mut inventory = Inventory::new(me, held, options.planted);
+        inventory.follow_epoch(&view.epoch);
+        let first_key = KeyHash(u128::from(draws.next()) << 64);
+        let mut round = Round::default();
+        if options.trusts_placements {
+            saved.into_iter().for_each(|slice| inventory.restore(&slice));
+            round = Round::with_passes(options.slow_pass_ms, first_key);
+        }
+        let mut holder = Holder::new(inventory, first_key, options.planted);
         holder.expect_moves();
-        holder.mark_all_unchecked();
+        holder.begin_check();
         holder.set_leaving(is_leaving(&view, me));
         let mut bulk = Bulk {
             me,
@@ -335,7 +387,8 @@ impl Bulk {
             next_task,
             alarms: BTreeSet::new(),
             bytes: 0,
-            round: Round::default(),
+            round,
+            monitor: Monitor::default(),
             startup,
             record_losses: 0,
             warned_ns: 0,
@@ -382,16 +435,46 @@ impl Bulk {
     pub fn status(&self) -> LargeValueStatus {
         let (unsettled, is_heeded) = (self.holder.unsettled(), self.heeds_fragments());
         let status = LargeValueStatus {
-            fragments: self.holder.len() as u64,
+            fragments: self.holder.inventory().fragments() as u64,
             bytes: 0,
             is_starting: self.startup.is_open(),
             has_new_disk: self.startup.needs_full_sync(&self.view),
             unreadable: unsettled.needing_absent_nodes(),
-            unchecked: unsettled.unchecked(),
-            at_risk: unsettled.count(&[Risk::Waiting, Risk::Repairing]),
+            unchecked: self.unchecked(),
+            at_risk: self.at_risk(&[Risk::Waiting, Risk::Repairing]),
             lost: unsettled.count(&[Risk::Lost]),
         };
         if is_heeded { status } else { LargeValueStatus::default() }
+    }
+
+    /// The unchecked values, and one for each comparison that may find more.
+    fn unchecked(&self) -> u64 {
+        self.holder.unsettled().unchecked() + self.awaited_comparisons()
+    }
+
+    fn awaited_comparisons(&self) -> u64 {
+        let is_ignored = Planted::ComparisonNotAwaited.is_armed(self.options.planted);
+        if is_ignored { 0 } else { self.holder.comparisons().awaited(&self.peers) }
+    }
+
+    /// Counts the values in the backlog with these risks, and the settled values that have a holder that is down.
+    fn at_risk(&self, risks: &[Risk]) -> ValueCount {
+        let visited = self.holder.unsettled().count(risks);
+        let settled = self.holder.inventory().waiting();
+        ValueCount {
+            known: visited.known + settled.known,
+            counted: visited.counted + settled.counted,
+        }
+    }
+
+    /// The uploads that need no visit as long as their other holders have the same placement.
+    pub fn settled_uploads(&self) -> impl Iterator<Item = Actor> {
+        self.holder.inventory().settled().map(|name| name.upload)
+    }
+
+    /// The next slice for which a [`BulkEffect::SavePlacements`] is outstanding. Save them all before the node stops.
+    pub fn take_unsaved(&mut self) -> Option<(u16, Bytes)> {
+        self.holder.inventory_mut().take_unsaved()
     }
 
     /// Whether the peers have confirmed since the start that this node lacks no fragments.
@@ -433,7 +516,9 @@ impl Bulk {
         let alarm_ns = self.alarms.first().map(|(at_ns, _)| *at_ns);
         let (round_ns, holder_ns) =
             (self.round.next_ns(&self.holder), self.holder.next_ns(&self.options));
-        [alarm_ns, round_ns, holder_ns, self.startup.next_ns()].into_iter().flatten().min()
+        let compare_ns = self.holder.comparisons().next_ns(&self.peers);
+        let others = [self.startup.next_ns(), self.monitor.next_ns()];
+        [alarm_ns, round_ns, holder_ns, compare_ns].into_iter().chain(others).flatten().min()
     }
 
     /// Takes one input.
@@ -444,9 +529,10 @@ impl Bulk {
             }
             BulkInput::Peer { from, .. } if self.view.epoch.gone.contains(&from) => {}
             BulkInput::Peer { from, frame } => self.handle_message(now, from, frame),
-            BulkInput::Greeted { peer, features } => self.startup.note_greeting(peer, features),
+            BulkInput::Greeted { peer, features } => self.peers.note_greeting(peer, features),
             BulkInput::PeerUp(node) => {
                 self.peers.on_peer_up(node);
+                self.holder.inventory_mut().set_reachable(node, true);
                 self.holder.unsettled_mut().mark_waiting();
                 self.round.hurry(now);
                 self.retry_migrations(now);
@@ -464,6 +550,9 @@ impl Bulk {
             }
             BulkInput::FullySynced(number) => self.startup.end_full_sync(number),
             BulkInput::RecordsLost => self.handle_lost_records(),
+            BulkInput::Replaced { key, upload, partitions } => {
+                self.announce_replaced(UploadName { key, upload }, &partitions);
+            }
             BulkInput::View(view) => self.set_view(now, view),
             BulkInput::Tick => {}
         }
@@ -473,6 +562,7 @@ impl Bulk {
             self.alarms.remove(&(at_ns, task));
             self.turn(now, task, Event::Deadline);
         }
+        self.monitor(now);
         let is_changing = !self.view.epoch.is_settled();
         if let Some(visit) = self.round.next(now, self.options.round_ms, is_changing, &self.holder)
         {
@@ -490,7 +580,7 @@ impl Bulk {
     fn handle_lost_records(&mut self) {
         self.record_losses += 1;
         if self.startup.require_full_sync() {
-            self.holder.mark_all_unchecked();
+            self.holder.begin_check();
         }
     }
 
@@ -499,7 +589,7 @@ impl Bulk {
             self.startup.handle_report(self.me, self.backlog(self.me));
             match self.startup.advance(now, &self.view, &self.peers) {
                 Step::CheckAgain if self.startup.is_in_full_sync() => self.begin_full_sync(self.me),
-                Step::CheckAgain => self.holder.mark_all_unchecked(),
+                Step::CheckAgain => self.holder.begin_check(),
                 Step::Poll(peers) => break peers,
             }
         };
@@ -518,10 +608,10 @@ impl Bulk {
     /// This node's report to a node that has requested a check.
     fn backlog(&self, requester: NodeId) -> Backlog {
         let unsettled = self.holder.unsettled();
-        let waiting = unsettled.count(&[Risk::Waiting]).known;
+        let waiting = self.at_risk(&[Risk::Waiting]).known;
         let waits_for_node = waiting > 0 && !self.peers.reaches_all(self.me, &self.view);
         Backlog {
-            unchecked: unsettled.unchecked(),
+            unchecked: self.unchecked(),
             repairing: unsettled.count(&[Risk::Repairing]).known,
             lacking: unsettled.lacked_by(requester),
             waiting: if waits_for_node { waiting } else { unsettled.with_unreadable_headers() },
@@ -530,7 +620,8 @@ impl Bulk {
     }
 
     fn report_count(&mut self) {
-        let (to_move, mut held) = (self.holder.unsettled().fragments(), self.holder.relied_on());
+        let to_move = self.holder.unsettled().fragments() + self.awaited_comparisons();
+        let mut held = self.holder.relied_on();
         // Only this node's readiness shows that the fragments of its lost disk are missing. It must not leave until they are replaced.
         if self.has_new_disk() && !self.has_its_fragments() {
             held = held.max(1);
@@ -551,8 +642,9 @@ impl Bulk {
         let policy = |view, class| Policy::of(view, class, self.options.planted);
         let mut classes = view.layout().classes().map(|class| class.id());
         let asks_more = classes.any(|it| !policy(&view, it).follows_from(&policy(&before, it)));
+        self.holder.follow_epoch(&view.epoch);
         if self.startup.follow_view(&before, &view) {
-            self.holder.mark_all_unchecked();
+            self.holder.begin_check();
         }
         let (before, epoch) = (&before.epoch, &view.epoch);
         self.holder.set_leaving(is_leaving(&view, self.me));
@@ -563,7 +655,7 @@ impl Bulk {
         }
         let skips_check = Planted::StricterPolicyUnchecked.is_armed(self.options.planted);
         if asks_more && !skips_check || before.gone != epoch.gone {
-            self.holder.mark_all_unchecked();
+            self.holder.begin_check();
         }
         if before.number != epoch.number {
             self.reported_count = None;
@@ -588,6 +680,9 @@ impl Bulk {
                 if self.holder.is_writing(job) && holder::is_disk_failure(error) =>
             {
                 self.warn_peers(now);
+            }
+            FragmentDone::Listed { stamp, ref names } => {
+                self.handle_listing(now, stamp, names.as_deref());
             }
             _ => {}
         }
@@ -688,7 +783,7 @@ impl Bulk {
             }
             _ => {}
         }
-        match self.holder.handle_message(now, message, &self.options) {
+        match self.holder.handle_message(now, (from, message), &self.options) {
             Reaction::Nothing => {}
             Reaction::Answer(answer) => self.answer(now, requester, answer),
             Reaction::Disk(what) => {
@@ -729,6 +824,7 @@ impl Bulk {
     /// Marks a peer as down and fails the requests that it has not answered.
     fn handle_peer_down(&mut self, now: Now, node: NodeId) {
         self.peers.on_peer_down(node, now);
+        self.holder.inventory_mut().set_reachable(node, false);
         let asked = |(task, running): (&u64, &Running)| {
             let open = running.open.iter().filter(|(_, asked)| **asked == node);
             open.map(|(number, _)| (*task, *number)).collect::<Vec<_>>()
@@ -904,6 +1000,7 @@ impl Bulk {
             None => match origin {
                 Origin::Task(parent) => self.turn(now, parent, Event::ChildEnded),
                 Origin::Round => self.round.finish_visit(),
+                Origin::Monitor => {}
                 Origin::Client { .. } => unreachable!("a request ends with an answer"),
             },
         }

@@ -358,8 +358,32 @@ pub const UPLOAD_LOOKUP_MS: u32 = 5_000;
 /// have their own deadlines.
 pub const TEND_DEADLINE_MS: u64 = 60 * 60 * 1_000;
 
-/// Milliseconds between fragment maintenance rounds. Replaced values free their space within about this time.
+/// Milliseconds between fragment maintenance rounds, and between comparisons of placements.
 pub const ROUND_MS: u64 = 60_000;
+
+/// Passes over the changed uploads in the interval of one round. The pause lets a put finish, and merges the notices of a key's owners.
+pub const URGENT_PASSES_PER_ROUND: u64 = 30;
+
+/// The duration of the slow pass over all large values, in milliseconds. The next two limits make it shorter for few, and longer for many.
+pub const SLOW_PASS_MS: u64 = 24 * 60 * 60 * 1_000;
+
+/// The slow pass makes at least this many visits in that time: one a minute.
+pub const SLOW_PASS_VISITS: u64 = 24 * 60;
+
+/// The shortest pause between two visits of the slow pass, in milliseconds. It then takes about 2 % of a core.
+pub const SLOW_VISIT_MS: u64 = 100;
+
+/// A range with at most this many placements is compared entry by entry, which then takes about as many bytes as splitting it.
+pub const LISTED_PLACEMENTS: usize = 64;
+
+/// How often changed placements are saved in the interval of one round.
+pub const SAVES_PER_ROUND: u64 = 60;
+
+/// The bytes of placements that are saved at a time. After a crash, the uploads with unsaved placements are visited again.
+pub const SAVED_PLACEMENT_BYTES: usize = 1 << 20;
+
+/// A saved slice counts as at least this many bytes, because a small file costs a block and an inode's update.
+pub const LEAST_SAVE_BYTES: usize = 4 << 10;
 
 /// The pause before a fragment is read again after an I/O error.
 pub const REREAD_MS: u64 = 5_000;

@@ -103,6 +103,7 @@ pub fn expand(seed: u64) -> Plan {
     let mut plan = Plan {
         versioning: false,
         old_versions: false,
+        placements: false,
         format: PLAN_FORMAT,
         seed,
         planted: None,
@@ -150,6 +151,7 @@ fn with_background_work(mut plan: Plan) -> Plan {
     let seed = plan.seed;
     let stream_after_records = Stream::new(seed, Purpose::Topology, 302).pick(&[0, 1]);
     (plan.watcher, plan.stream_after_records) = (watcher(seed), stream_after_records);
+    plan.placements = plan.large.is_some() && large::has_placements(seed);
     upkeep::add(&mut plan);
     Plan { catalog: catalog::plan(seed), ..plan }
 }

@@ -51,6 +51,9 @@ pub struct Plan {
     /// With versioning: whether some puts add their version beneath the newest one, as the copy of a history does.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub old_versions: bool,
+    /// With large values: whether holders record and compare placements. If not, they visit every value in every round.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub placements: bool,
     /// The size of the cluster.
     pub topology: Topology,
     /// The number of spares: the last nodes, which start outside the layout. They serve clients, but store nothing until they join.

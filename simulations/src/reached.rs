@@ -241,6 +241,10 @@ rare_states! {
     DiskReplacedByStatus: 200,
     /// An operator replaced a disk because all nodes were ready.
     DiskReplacedByReadiness: 150,
+    /// A holder began a check in which it did not have to visit a settled upload.
+    CheckSkippedSettled: 100,
+    /// A holder answered a comparison with placements that it lacks.
+    PlacementsDiffered: 100,
     /// A client began to read the fragments of a value in a `consensus` bucket.
     ConsensusValueRead: 200,
     /// A manual repair found a value that lacks fragments.

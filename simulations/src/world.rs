@@ -680,6 +680,7 @@ impl World {
             StoreEvent::Log { token, .. } => (41, token.0),
             StoreEvent::HintDropped { .. } => (18, 0),
             StoreEvent::HintReadable { .. } => (19, 0),
+            StoreEvent::LargeValueReplaced { upload, .. } => (42, upload.0),
         };
         self.digest_place(number, kind);
         self.trace.hash.word(token);

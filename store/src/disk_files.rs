@@ -2,7 +2,7 @@
 
 use std::fs::{self, OpenOptions};
 use std::io;
-use std::os::unix::fs::FileExt;
+use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
 use rustix::fs::statvfs;
@@ -99,6 +99,15 @@ impl Files for DiskFiles {
         }
         names.sort();
         Ok(names)
+    }
+
+    /// Two changes within one tick of the file system's clock give the same stamp.
+    fn stamp(&self) -> Option<u64> {
+        let directory = fs::metadata(&self.directory).ok()?;
+        let changed_ns = (directory.ctime() as u64)
+            .wrapping_mul(1_000_000_000)
+            .wrapping_add(directory.ctime_nsec() as u64);
+        Some(changed_ns ^ directory.ino())
     }
 
     fn sync_dir(&self) -> Result<(), FileError> {

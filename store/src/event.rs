@@ -4,8 +4,8 @@ use kvorum_antientropy::{LEAVES, Sum};
 use kvorum_protocol::mergeable::OperationRefusal;
 use kvorum_protocol::message::RecentPage;
 use kvorum_protocol::version::Decision;
-use kvorum_protocol::{Clock, Dot, EncodedSet, RecordKey, Run, SetDigest};
-use kvorum_ring::{ClassId, NodeId, PartitionId};
+use kvorum_protocol::{Actor, Clock, Dot, EncodedSet, RecordKey, Run, SetDigest};
+use kvorum_ring::{ClassId, KeyHash, NodeId, PartitionId};
 
 use crate::files::FileError;
 use crate::index::IndexError;
@@ -198,6 +198,15 @@ pub enum StoreEvent {
         /// The hint's target owners.
         targets: Vec<NodeId>,
     },
+    /// A write has replaced or deleted a large value in an owned record. It is not durable yet, so this only says where to look for garbage.
+    LargeValueReplaced {
+        /// The hash of the value's key.
+        key: KeyHash,
+        /// The value's upload.
+        upload: Actor,
+        /// The partitions of its parts.
+        partitions: Vec<PartitionId>,
+    },
     /// An append or a sync failed. The node must stop: no event follows, and requests are ignored.
     Poisoned {
         /// What failed.
@@ -250,6 +259,7 @@ impl StoreEvent {
             StoreEvent::Rebuilding { .. }
             | StoreEvent::HintDropped { .. }
             | StoreEvent::HintReadable { .. }
+            | StoreEvent::LargeValueReplaced { .. }
             | StoreEvent::Poisoned { .. }
             | StoreEvent::Damage(_)
             | StoreEvent::Closed => None,

@@ -151,6 +151,11 @@ pub trait Files: Send + Sync + 'static {
     /// The I/O error.
     fn list(&self) -> Result<Vec<String>, FileError>;
 
+    /// A number that changes when a name is added or removed, also by another process. `None` if there is no such number.
+    fn stamp(&self) -> Option<u64> {
+        None
+    }
+
     /// Makes all creations, renames and removals so far durable.
     ///
     /// # Errors

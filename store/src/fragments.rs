@@ -190,6 +190,11 @@ pub enum FragmentJob {
         /// The fragment.
         name: FragmentName,
     },
+    /// List the sealed fragments, unless the directory is unchanged.
+    List {
+        /// The stamp of the last [`FragmentDone::Listed`].
+        stamp: Option<u64>,
+    },
 }
 
 /// The result of a [`FragmentJob`].
@@ -224,6 +229,13 @@ pub enum FragmentDone {
     Sound {
         /// Bytes that were read for it.
         bytes: u64,
+    },
+    /// The result of [`FragmentJob::List`].
+    Listed {
+        /// The directory's [stamp](Files::stamp) before the listing.
+        stamp: Option<u64>,
+        /// The fragments in ascending order; `None` if the stamp is the same. A directory that cannot be read has none.
+        names: Option<Vec<FragmentName>>,
     },
     /// The job failed.
     Failed(FragmentError),

@@ -4,7 +4,7 @@
 //! in flight need not be resent. Once a leaving node is empty, it stays empty.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::ops::{Bound, RangeInclusive};
+use std::ops::RangeInclusive;
 
 use kvorum_protocol::{PartId, RecordKey};
 use kvorum_ring::{KeyHash, NodeId};
@@ -12,13 +12,16 @@ use kvorum_store::clock::NS_PER_MS;
 use kvorum_store::{FragmentDone, FragmentError, FragmentJob, FragmentName, Now, SealedFragment};
 
 use crate::bulk::BulkOptions;
+use crate::bulk::inventory::Inventory;
 use crate::bulk::maintenance::backlog::{Risk, Unsettled};
+use crate::bulk::maintenance::compare::Comparisons;
 use crate::bulk::maintenance::scrub::Scrub;
 use crate::bulk::maintenance::targets::Move;
 use crate::bulk::message::{
-    BulkMessage, FragmentWrite, HeldFragment, HeldPart, Refusal, UploadName,
+    BulkMessage, FragmentWrite, HeldFragment, HeldPart, NamedPlacement, Refusal, UploadName,
 };
 use crate::engine::planted::Planted;
+use crate::epoch::Epoch;
 use crate::limits;
 
 #[derive(Clone, Copy, Debug)]
@@ -76,10 +79,10 @@ struct PendingJob {
 }
 
 /// The fragments on this node's disk.
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Debug)]
 pub(crate) struct Holder {
-    /// Sealed, and therefore durable, fragments.
-    held: BTreeSet<FragmentName>,
+    held: Inventory,
+    comparisons: Comparisons,
     unsealed: BTreeMap<FragmentName, Unsealed>,
     /// Parts that cannot be completed here, each with the reason and the time until which further pieces are refused.
     given_up: BTreeMap<PartName, (Refusal, u64)>,
@@ -102,16 +105,42 @@ pub(crate) struct Holder {
 
 impl Holder {
     pub(crate) fn new(
-        held: Vec<FragmentName>,
+        held: Inventory,
         first_scrubbed: KeyHash,
         planted: Option<Planted>,
     ) -> Holder {
-        let (held, scrub) = (held.into_iter().collect(), Scrub::from(first_scrubbed));
-        Holder { held, scrub, planted, ..Holder::default() }
+        Holder {
+            held,
+            comparisons: Comparisons::default(),
+            unsealed: BTreeMap::new(),
+            given_up: BTreeMap::new(),
+            confirmed: BTreeMap::new(),
+            offered: BTreeSet::new(),
+            unsettled: Unsettled::default(),
+            is_leaving: false,
+            dropped: Vec::new(),
+            jobs: BTreeMap::new(),
+            last_job: 0,
+            scrub: Scrub::from(first_scrubbed),
+            damaged: 0,
+            planted,
+        }
     }
 
-    pub(crate) fn len(&self) -> usize {
-        self.held.len()
+    pub(crate) fn inventory(&self) -> &Inventory {
+        &self.held
+    }
+
+    pub(crate) fn inventory_mut(&mut self) -> &mut Inventory {
+        &mut self.held
+    }
+
+    pub(crate) fn comparisons(&self) -> &Comparisons {
+        &self.comparisons
+    }
+
+    pub(crate) fn comparisons_mut(&mut self) -> &mut Comparisons {
+        &mut self.comparisons
     }
 
     /// Whether there is no upload to maintain.
@@ -121,7 +150,7 @@ impl Holder {
 
     /// Whether this node holds a fragment of an upload.
     pub(crate) fn holds(&self, upload: UploadName) -> bool {
-        self.of(upload).next().is_some()
+        self.held.of(upload).next().is_some()
     }
 
     /// Whether the last read of one of an upload's fragments has failed with an I/O error.
@@ -132,7 +161,7 @@ impl Holder {
     /// Counts the fragments that other nodes may rely on, now or once the pending disk jobs finish.
     pub(crate) fn relied_on(&self) -> u64 {
         let sharing = self.jobs.values().filter(|reason| reason.is_sharing).count();
-        (self.held.len() + self.unsealed.len() + sharing) as u64
+        (self.held.fragments() + self.unsealed.len() + sharing) as u64
     }
 
     pub(crate) fn set_leaving(&mut self, is_leaving: bool) {
@@ -147,9 +176,15 @@ impl Holder {
         &mut self.unsettled
     }
 
-    /// Call when any value may have lost redundancy.
-    pub(crate) fn mark_all_unchecked(&mut self) {
+    /// Begins a check. Call it when any value may have lost redundancy.
+    ///
+    /// A settled upload is marked only if a comparison finds that another of its holders has changed.
+    pub(crate) fn begin_check(&mut self) {
         self.unsealed.values_mut().for_each(|unsealed| unsealed.needs_check = true);
+        self.comparisons.begin_check(self.held.peers());
+        if Planted::UnplacedUnchecked.is_armed(self.planted) {
+            return;
+        }
         let mut next = self.next_upload(None);
         while let Some(upload) = next {
             self.unsettled.mark(upload);
@@ -157,11 +192,48 @@ impl Holder {
         }
     }
 
+    /// Marks an upload of which this node holds fragments as unchecked.
+    pub(crate) fn mark_unchecked(&mut self, upload: UploadName) {
+        if self.holds(upload) {
+            self.held.make_urgent(upload);
+            self.unsettled.mark(upload);
+        }
+    }
+
+    /// Call this before an upload may lose its placement. A check that has skipped the upload could then no longer compare it.
+    fn keep_in_check(&mut self, upload: UploadName) {
+        if self.comparisons.is_checking() && self.held.placement(upload).is_some() {
+            self.unsettled.mark(upload);
+        }
+    }
+
+    pub(crate) fn begin_visit(&mut self, upload: UploadName) {
+        self.keep_in_check(upload);
+        // The check covers only the parts that are held now, so a fragment that is sealed later must mark the upload again.
+        self.unsettled.begin_check(upload);
+        self.held.begin_visit(upload);
+    }
+
+    /// Clears the placements that a new epoch has outdated. An unfinished check starts over, because it has relied on them.
+    pub(crate) fn follow_epoch(&mut self, epoch: &Epoch) {
+        if self.held.follow_epoch(epoch) && self.comparisons.is_checking() {
+            self.begin_check();
+        }
+    }
+
+    /// Handles an owner's notice that a value was replaced.
+    pub(crate) fn note_replaced(&mut self, upload: UploadName) {
+        if Planted::NoticeRemoves.is_armed(self.planted) {
+            self.drop_fragments(upload, |_| true);
+        }
+        self.held.make_urgent(upload);
+    }
+
     /// Begins the check that a restarted node has requested. The node may have lost the fragments that it has confirmed or vouched for.
     pub(crate) fn on_node_restart(&mut self, node: NodeId) {
         self.offered.clear();
         self.confirmed.values_mut().for_each(|(held, _)| held.retain(|(_, other)| *other != node));
-        self.mark_all_unchecked();
+        self.begin_check();
     }
 
     /// Marks one upload as unchecked. If its key is given, it is checked even if this node holds none of its fragments.
@@ -176,13 +248,14 @@ impl Holder {
         }
     }
 
-    /// Counts every fragment as possibly misplaced.
+    /// Counts the fragments of every upload that is not settled as possibly misplaced.
     pub(crate) fn expect_moves(&mut self) {
-        for name in &self.held {
-            self.unsettled.update(UploadName::of(name), |entry| entry.fragments = 0);
-        }
-        for name in &self.held {
-            self.unsettled.update(UploadName::of(name), |entry| entry.fragments += 1);
+        let mut last = None;
+        while let Some(upload) = self.held.next_due(last) {
+            let fragments = self.held.of(upload).count() as u64;
+            self.unsettled.update(upload, |entry| entry.fragments = 0);
+            self.unsettled.update(upload, |entry| entry.fragments = fragments);
+            last = Some(upload);
         }
     }
 
@@ -209,7 +282,7 @@ impl Holder {
         mut holders: Vec<Move>,
         has_answered: impl Fn(NodeId) -> bool,
     ) {
-        if self.held.range(names_of(part)).next().is_some() {
+        if !self.held.of_part(part.0, part.1).is_empty() {
             let earlier = self.confirmed.remove(&part).into_iter().flat_map(|(held, _)| held);
             holders.extend(earlier.filter(|(_, node)| !has_answered(*node)));
             self.confirmed.insert(part, (holders, now.mono_ns));
@@ -276,7 +349,7 @@ impl Holder {
 
     /// The number of local fragments of the same part as `name`.
     pub(crate) fn load(&self, name: &FragmentName) -> usize {
-        self.held.range(names_of(part_of(name))).count()
+        self.held.of_part(UploadName::of(name), name.part).len()
     }
 
     /// Whether a fragment is sealed or being written.
@@ -288,16 +361,11 @@ impl Holder {
         self.damaged
     }
 
-    /// The fragments of an upload, by part.
-    fn of(&self, upload: UploadName) -> impl Iterator<Item = &FragmentName> {
-        self.held.range(upload.fragment_names())
-    }
-
     /// Handles a request or a notification.
     pub(crate) fn handle_message(
         &mut self,
         now: Now,
-        message: BulkMessage,
+        (from, message): (NodeId, BulkMessage),
         options: &BulkOptions,
     ) -> Reaction {
         match message {
@@ -315,6 +383,18 @@ impl Holder {
             BulkMessage::Discard(upload) => {
                 self.drop_fragments(upload, |_| true);
                 self.unsettled.forget(upload);
+            }
+            BulkMessage::Replaced(upload) => self.note_replaced(upload),
+            BulkMessage::Summarize(range) if range.can_be_split() => {
+                return Reaction::Answer(BulkMessage::Summary {
+                    sums: self.held.sums(from, range),
+                });
+            }
+            BulkMessage::Compare { placements } => {
+                let differs =
+                    |it: &NamedPlacement| self.held.placement(it.upload) != Some(it.placement);
+                let uploads = placements.into_iter().filter(differs).map(|it| it.upload).collect();
+                return Reaction::Answer(BulkMessage::Differing { uploads });
             }
             question => return self.answer(now, question),
         }
@@ -365,20 +445,19 @@ impl Holder {
                 None => Reaction::Disk(FragmentJob::Scrub { name }),
             },
             BulkMessage::Find(upload) | BulkMessage::Tend(upload) => {
-                let held =
-                    |name: &FragmentName| HeldFragment { part: name.part, index: name.index };
-                let fragments = self.of(upload).map(held).collect();
+                let held = |name: FragmentName| HeldFragment { part: name.part, index: name.index };
+                let fragments = self.held.of(upload).map(held).collect();
                 Reaction::Answer(BulkMessage::Found { fragments })
             }
             BulkMessage::Describe(upload) => {
-                let names: Vec<FragmentName> = self.of(upload).copied().collect();
+                let names: Vec<FragmentName> = self.held.of(upload).collect();
                 match names.is_empty() {
                     true => Reaction::Answer(self.described(&[])),
                     false => Reaction::Disk(FragmentJob::Describe { names }),
                 }
             }
             BulkMessage::Share { from, upload } => {
-                let names: Vec<FragmentName> = self.of(from).copied().collect();
+                let names: Vec<FragmentName> = self.held.of(from).collect();
                 match names.is_empty() {
                     true => Reaction::Answer(BulkMessage::Shared),
                     false => Reaction::Disk(FragmentJob::Share { names, upload }),
@@ -394,7 +473,7 @@ impl Holder {
         upload: UploadName,
         goes: impl Fn(&FragmentName) -> bool,
     ) {
-        let names: Vec<FragmentName> = self.of(upload).filter(|name| goes(name)).copied().collect();
+        let names: Vec<FragmentName> = self.held.of(upload).filter(goes).collect();
         names.into_iter().for_each(|name| self.lose(name));
     }
 
@@ -451,17 +530,14 @@ impl Holder {
         Some((job, FragmentJob::Scrub { name }))
     }
 
-    /// The next upload after `after` that has local fragments or is in the backlog.
+    /// The next upload after `after` that is not settled, or is in the backlog.
     pub(crate) fn next_upload(&self, after: Option<UploadName>) -> Option<UploadName> {
-        let last = after.map(|UploadName { key, upload }| FragmentName {
-            key,
-            upload,
-            part: PartId(u64::MAX),
-            index: u8::MAX,
-        });
-        let from = last.map_or(Bound::Unbounded, Bound::Excluded);
-        let next = self.held.range((from, Bound::Unbounded)).next();
-        next.map(UploadName::of).into_iter().chain(self.unsettled.next(after)).min()
+        self.held.next_due(after).into_iter().chain(self.unsettled.next(after)).min()
+    }
+
+    /// Returns a job that lists the fragment files, unless their directory still has this stamp.
+    pub(crate) fn list_files(&mut self, stamp: Option<u64>) -> (u64, FragmentJob) {
+        (self.next_job(PendingJob::default()), FragmentJob::List { stamp })
     }
 
     /// Registers a disk job and returns its number.
@@ -514,6 +590,7 @@ impl Holder {
             }
             FragmentDone::Sealed(fragment) => {
                 let name = fragment.head.name();
+                self.keep_in_check(UploadName::of(&name));
                 self.held.insert(name);
                 let needs_check = self.unsealed.remove(&name).is_some_and(|it| it.needs_check);
                 if needs_check && !Planted::LateSealUnchecked.is_armed(self.planted) {
@@ -535,7 +612,7 @@ impl Holder {
             FragmentDone::Shared(names) => {
                 // Other holders may have failed to link their fragments.
                 names.iter().for_each(|name| self.unsettled.mark(UploadName::of(name)));
-                self.held.extend(names);
+                names.into_iter().for_each(|name| self.held.insert(name));
                 self.unsealed.retain(|name, _| !self.held.contains(name));
                 BulkMessage::Shared
             }
@@ -562,7 +639,7 @@ impl Holder {
                 }
                 return None;
             }
-            FragmentDone::Removed => return None,
+            FragmentDone::Removed | FragmentDone::Listed { .. } => return None,
         };
         requester.map(|requester| (requester, answer))
     }
@@ -616,7 +693,7 @@ impl Holder {
             coding: head.coding,
             length: *length,
             hash: *hash,
-            fragments: self.held.range(names_of(part)).map(|name| name.index).collect(),
+            fragments: self.held.of_part(part.0, part.1),
             confirmed: confirmed.unwrap_or_default(),
         }
     }

@@ -2,7 +2,7 @@
 //!
 //! Every request carries the number of its task and its number within that task, and the reply echoes both. Each request gets one reply. A
 //! node accesses its own disk through the same messages. Tags are fixed, and fields are only appended. Tags 10 to 14 are sent only to nodes
-//! with the feature `REDUNDANCY`.
+//! with the feature `REDUNDANCY`, and tags 16 to 18 only to those with `PLACEMENTS`.
 
 use std::ops::RangeInclusive;
 
@@ -164,6 +164,15 @@ wire_enum! {
         14 = CannotWrite,
         /// The upload will never be finished: remove its fragments. Not answered.
         15 = Discard(upload: UploadName),
+        /// My record of the key no longer has this value: visit it. Not answered.
+        16 = Replaced(upload: UploadName),
+        /// For each child of this range, sum up your placements that name me.
+        17 = Summarize(range: KeyRange),
+        /// Which of these placements do you lack?
+        18 = Compare {
+            /// The sender's placements.
+            placements: Vec<NamedPlacement>,
+        },
         /// The fragment of the piece is written, and not durable yet.
         20 = Written,
         /// The fragment is durable.
@@ -195,10 +204,20 @@ wire_enum! {
         27 = Vouched,
         /// The progress of the startup check.
         28 = Checked(backlog: Backlog),
+        /// Reply to `Summarize`.
+        29 = Summary {
+            /// The wrapping sum for each child, in their order.
+            sums: Vec<u64>,
+        },
         /// The request was refused or failed.
         30 = Refused {
             /// The cause.
             reason: Refusal,
+        },
+        /// Reply to `Compare`.
+        31 = Differing {
+            /// The uploads for which the sender has another placement, or none.
+            uploads: Vec<UploadName>,
         },
     }
 }
@@ -267,6 +286,70 @@ impl UploadName {
 
     pub(crate) fn of(name: &FragmentName) -> UploadName {
         UploadName { key: name.key, upload: name.upload }
+    }
+}
+
+wire_struct! {
+    /// An upload with the hash of where its fragments are.
+    #[derive(Copy)]
+    pub struct NamedPlacement {
+        /// The upload.
+        pub upload: UploadName,
+        /// The hash.
+        pub placement: u64,
+    }
+}
+
+wire_struct! {
+    /// The key hashes that begin with the same bits.
+    #[derive(Copy)]
+    pub struct KeyRange {
+        /// Those bits.
+        pub prefix: u32,
+        /// Each level adds six bits.
+        pub depth: u8,
+    }
+}
+
+impl KeyRange {
+    pub(crate) const ALL: KeyRange = KeyRange { prefix: 0, depth: 0 };
+    const LEVEL_BITS: u32 = 6;
+    pub(crate) const CHILDREN: usize = 1 << KeyRange::LEVEL_BITS;
+    /// There are 16 million ranges of this depth, so each has few keys.
+    pub(crate) const MAX_DEPTH: u8 = 4;
+
+    fn bits(self) -> u32 {
+        u32::from(self.depth) * KeyRange::LEVEL_BITS
+    }
+
+    /// The range of this depth that contains a key.
+    pub(crate) fn around(key: KeyHash, depth: u8) -> KeyRange {
+        let other_bits = u128::BITS - u32::from(depth) * KeyRange::LEVEL_BITS;
+        KeyRange { prefix: key.0.checked_shr(other_bits).unwrap_or(0) as u32, depth }
+    }
+
+    /// Whether it is a valid range that has children.
+    pub(crate) fn can_be_split(self) -> bool {
+        self.depth < KeyRange::MAX_DEPTH && self.prefix < 1 << self.bits()
+    }
+
+    pub(crate) fn first(self) -> KeyHash {
+        KeyHash(u128::from(self.prefix).checked_shl(u128::BITS - self.bits()).unwrap_or(0))
+    }
+
+    pub(crate) fn last(self) -> KeyHash {
+        KeyHash(self.first().0 | u128::MAX >> self.bits())
+    }
+
+    pub(crate) fn children(self) -> impl Iterator<Item = KeyRange> {
+        let first = self.prefix << KeyRange::LEVEL_BITS;
+        let prefixes = first..first + KeyRange::CHILDREN as u32;
+        prefixes.map(move |prefix| KeyRange { prefix, depth: self.depth + 1 })
+    }
+
+    /// The position of the child that contains a key of this range.
+    pub(crate) fn child_with(self, key: KeyHash) -> usize {
+        KeyRange::around(key, self.depth + 1).prefix as usize % KeyRange::CHILDREN
     }
 }
 
@@ -392,7 +475,8 @@ mod tests {
     use kvorum_store::{FragmentHead, SealedFragment};
 
     use super::{
-        Backlog, BulkFrame, BulkMessage, FragmentWrite, HeldFragment, HeldPart, Refusal, UploadName,
+        Backlog, BulkFrame, BulkMessage, FragmentWrite, HeldFragment, HeldPart, KeyRange,
+        NamedPlacement, Refusal, UploadName,
     };
     use crate::fuzz::{Target, reads_back};
 
@@ -454,6 +538,11 @@ mod tests {
                 waiting: 4,
                 is_syncing: true,
             }),
+            BulkMessage::Replaced(of),
+            BulkMessage::Summarize(KeyRange { prefix: 9, depth: 1 }),
+            BulkMessage::Compare { placements: vec![NamedPlacement { upload: of, placement: 5 }] },
+            BulkMessage::Summary { sums: vec![0, 5] },
+            BulkMessage::Differing { uploads: vec![of] },
             BulkMessage::Written,
             BulkMessage::Sealed(SealedFragment { head, length, hash }),
             BulkMessage::Range { bytes: "four".into() },

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use kvorum_protocol::message::{
     Features, Get, Request, RequestError, RequestOptions, Response, TaskKind,
 };
-use kvorum_protocol::{Actor, RecordKey};
+use kvorum_protocol::{Actor, Part, RecordKey};
 use kvorum_ring::NodeId;
 use kvorum_store::clock::NS_PER_MS;
 use kvorum_store::{FragmentName, Now};
@@ -17,7 +17,8 @@ use kvorum_store::{FragmentName, Now};
 use crate::bulk::holder::Holder;
 use crate::bulk::maintenance::round::Round;
 use crate::bulk::message::{BulkMessage, Refusal, UploadName};
-use crate::bulk::request::location_cache::LocationCache;
+use crate::bulk::placement::row;
+use crate::bulk::request::location_cache::{LocationCache, Places};
 use crate::bulk::tolerance::Policy;
 use crate::bulk::{BulkOptions, Draws};
 use crate::engine::planted::Planted;
@@ -166,6 +167,32 @@ impl Turn<'_> {
         }
     }
 
+    /// Whether visits record placements. A member of an earlier release would have none to compare, and would send no notices.
+    pub(crate) fn records_placements(&self) -> bool {
+        let mut members = self.view.members.iter();
+        self.options.trusts_placements
+            && self.view.knows(Features::REDUNDANCY | Features::PLACEMENTS).is_ok()
+            && members.all(|member| self.peers.knows_placements(self.view, member.id))
+    }
+
+    /// The reachable nodes that should hold a part, if asking them first can spare other members a request.
+    pub(crate) fn preferred_holders(&self, part: &Part) -> Option<Vec<NodeId>> {
+        let row = row(self.view, part.partition);
+        let is_useful = self.options.trusts_placements
+            && (1..self.view.members.len()).contains(&row.len())
+            && row.iter().all(|node| self.reaches(*node));
+        is_useful.then_some(row)
+    }
+
+    /// The cached locations of an upload, if they can be used for this part.
+    pub(crate) fn cached_places(&self, upload: UploadName, part: &Part) -> Option<Arc<Places>> {
+        // A survey of the preferred holders covers only one part.
+        let has_part = |places: &Arc<Places>| places.contains_key(&part.id);
+        self.locations
+            .get(self.now, upload)
+            .filter(|it| has_part(it) || !self.options.trusts_placements)
+    }
+
     /// The redundancy policy for a key's large values.
     pub(crate) fn policy(&self, key: &RecordKey) -> Policy {
         Policy::of(self.view, key.class, self.options.planted)
@@ -245,9 +272,25 @@ pub(crate) struct Holders {
     refused: BTreeMap<NodeId, u64>,
     /// When each unreachable peer went down.
     away: BTreeMap<NodeId, u64>,
+    /// The features in each peer's last greeting.
+    greetings: BTreeMap<NodeId, Features>,
 }
 
 impl Holders {
+    pub(crate) fn note_greeting(&mut self, peer: NodeId, features: Features) {
+        self.greetings.insert(peer, features);
+    }
+
+    pub(crate) fn greeting(&self, peer: NodeId) -> Option<Features> {
+        self.greetings.get(&peer).copied()
+    }
+
+    /// Whether a node supports the feature `PLACEMENTS`. Its greeting is newer than the list of members.
+    pub(crate) fn knows_placements(&self, view: &ClusterView, node: NodeId) -> bool {
+        let features = self.greeting(node).or(view.member(node).map(|member| member.features));
+        features.is_some_and(|features| features.contains(Features::PLACEMENTS))
+    }
+
     pub(crate) fn on_peer_up(&mut self, node: NodeId) {
         self.up.insert(node);
         self.away.remove(&node);

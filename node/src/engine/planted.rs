@@ -480,6 +480,14 @@ planted_bugs! {
     GetOutlivesBucket = "401-get-outlives-bucket",
     /// Bug 402: a deletion ignores that its bucket once had W = 1.
     DeletionForgetsSingleCopy = "402-deletion-forgets-single-copy",
+    /// Bug 403: a check does not wait for its comparisons of placements.
+    ComparisonNotAwaited = "403-comparison-not-awaited",
+    /// Bug 404: a check skips the uploads without a placement.
+    UnplacedUnchecked = "404-unplaced-unchecked",
+    /// Bug 405: placements stay valid under another layout.
+    PlacementOutlivesLayout = "405-placement-outlives-layout",
+    /// Bug 406: a holder removes its fragments on one owner's notice.
+    NoticeRemoves = "406-notice-removes",
 }
 
 impl Planted {

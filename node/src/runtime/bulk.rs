@@ -9,6 +9,7 @@ pub(super) mod throttle;
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
+use std::path::PathBuf;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::mpsc::SyncSender;
@@ -34,6 +35,7 @@ use crate::runtime::limits;
 use crate::runtime::metrics::FragmentCounts;
 use crate::runtime::peers::{BulkHandle, BulkLink, Channel, LinkId, PeerEvent, Purpose, read};
 use crate::runtime::storage::new_disk::NewDiskMark;
+use crate::runtime::storage::placements::{PlacementWriter, read_placements};
 use crate::runtime::storage::workers::{PanicGuard, WorkerReport};
 
 /// The cluster as the driver sees it.
@@ -66,6 +68,8 @@ pub(crate) struct BulkParts<F> {
     pub(crate) fragment_options: FragmentOptions,
     /// The fragments found on disk.
     pub(crate) held: Vec<FragmentName>,
+    /// The directory of their saved placements.
+    pub(crate) placements: PathBuf,
     pub(crate) new_disk: NewDiskMark,
     pub(crate) reports: mpsc::Sender<BulkReport>,
     pub(crate) counts: Arc<FragmentCounts>,
@@ -143,7 +147,7 @@ impl BulkThread {
 }
 
 /// Sends without blocking the caller. If the queue is full, a task on `runtime` waits for the next free slot, ahead of new requests.
-/// The number of such tasks is bounded by the machine's open requests to the engine.
+/// The number of such tasks is bounded by the machine's open requests to the engine, and by the rate at which the store replaces large values.
 fn send_or_wait(inputs: &mpsc::Sender<BulkInput>, input: BulkInput, runtime: &Handle) {
     if let Err(TrySendError::Full(input)) = inputs.try_send(input) {
         let inputs = inputs.clone();
@@ -239,6 +243,7 @@ struct EventLoop {
     machine: Bulk,
     new_disk: NewDiskMark,
     lanes: Lanes,
+    placements: PlacementWriter,
     /// Small requests since the send windows were last set.
     small: Span,
     disk: mpsc::Receiver<WorkerReport<Numbered<FragmentDone>>>,
@@ -261,6 +266,7 @@ impl EventLoop {
             options,
             fragment_options,
             held,
+            placements,
             new_disk,
             reports,
             counts,
@@ -268,12 +274,14 @@ impl EventLoop {
         } = parts;
         let (done, disk) = mpsc::channel(limits::DONE_JOBS);
         let (to_frames, frames) = mpsc::channel(limits::BULK_ORDERS);
+        let saved = read_placements(&placements);
         Ok(EventLoop {
             clock,
-            machine: Bulk::new(me, options, rand::random(), view, held)
+            machine: Bulk::open(me, options, rand::random(), view, held, saved)
                 .with_new_disk(new_disk.is_set()),
             new_disk,
             lanes: Lanes::start(&files, fragment_options, small, &write_errors, &done)?,
+            placements: PlacementWriter::start(placements)?,
             small: small.span(),
             disk,
             peers: BTreeMap::new(),
@@ -325,6 +333,7 @@ impl EventLoop {
             self.new_disk.set(self.machine.has_new_disk());
             self.counts.set(&self.machine, self.clock.now());
         }
+        self.placements.stop(std::iter::from_fn(|| self.machine.take_unsaved()));
         self.lanes.stop();
     }
 
@@ -396,6 +405,7 @@ impl EventLoop {
             match effect {
                 BulkEffect::Disk { job, what } => self.lanes.dispatch(job, what),
                 BulkEffect::Send { to, frame } => self.send(to, frame),
+                BulkEffect::SavePlacements { slice, bytes } => self.placements.save(slice, bytes),
                 // This fails only if the driver is gone, which also ends this thread.
                 effect => drop(self.reports.send(BulkReport::Done(effect)).await),
             }

@@ -246,7 +246,9 @@ impl Driver {
             BulkEffect::Fragments(count) => return self.parts.engine.handle(now, count.into()),
             BulkEffect::Pass { client, request_id, request } => (client, request_id, request),
             BulkEffect::Ask { task, request } => (ClientId::BULK, task, request),
-            BulkEffect::Send { .. } | BulkEffect::Disk { .. } => {
+            BulkEffect::Send { .. }
+            | BulkEffect::Disk { .. }
+            | BulkEffect::SavePlacements { .. } => {
                 unreachable!("the bulk thread carries these out")
             }
         };
@@ -644,6 +646,9 @@ impl Driver {
     }
 
     fn carry_store(&mut self, now: Now, event: StoreEvent) {
+        if let StoreEvent::LargeValueReplaced { key, upload, partitions } = event {
+            return self.parts.bulk.reply(BulkInput::Replaced { key, upload, partitions });
+        }
         match &event {
             StoreEvent::Poisoned { reason } if self.stopping.is_some() && reason.is_no_space() => {
                 tracing::warn!("the disk is full: the next start will replay more of the log");

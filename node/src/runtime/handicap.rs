@@ -112,6 +112,10 @@ impl<F: Files> Files for FaultInjected<F> {
         self.0.list()
     }
 
+    fn stamp(&self) -> Option<u64> {
+        self.0.stamp()
+    }
+
     fn sync_dir(&self) -> Result<(), FileError> {
         slowly(|| self.0.sync_dir())
     }

@@ -270,6 +270,9 @@ pub(crate) const SET_ASIDE: usize = 3;
 /// Capacity of each queue to or from the bulk thread. An entry may hold a few megabytes.
 pub const BULK_ORDERS: usize = 32;
 
+/// Files of placements that wait for their write. It holds several seconds of saves, and further ones are dropped.
+pub const QUEUED_PLACEMENT_FILES: usize = 1_024;
+
 /// Threads that write the files of large values. One syncs while another one writes.
 pub const FRAGMENT_WRITERS: usize = 2;
 

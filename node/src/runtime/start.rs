@@ -55,6 +55,7 @@ use crate::runtime::storage::epoch_file::{self, EpochFile};
 use crate::runtime::storage::index_memory::{MemoryNotice, index_limit_bytes};
 use crate::runtime::storage::last_loss::LastLoss;
 use crate::runtime::storage::new_disk::NewDiskMark;
+use crate::runtime::storage::placements::PLACEMENTS;
 use crate::runtime::storage::saver::Saver;
 use crate::runtime::storage::set_aside;
 use crate::runtime::storage::workers::{StoreWorkers, WorkerReport, Workers};
@@ -410,6 +411,7 @@ fn start_bulk(
     DiskSpace::of(&path).inspect(|disk| fragment_options.fit_to_disk(disk.total_bytes));
     let probed = Arc::clone(&files);
     let probe = move || probe_fragments(&*probed, fragment_options);
+    let placements = log.join(PLACEMENTS);
     let directories = [log, index, directory.root().to_owned()];
     let disks = Disks::start(directories, probe).map_err(RunError::Runtime)?;
     let (counts, write_errors) = (Arc::clone(&meters.fragments), disks.write_errors());
@@ -421,6 +423,7 @@ fn start_bulk(
         options,
         fragment_options,
         held,
+        placements,
         new_disk,
         reports,
         counts,

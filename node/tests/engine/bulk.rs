@@ -1,6 +1,7 @@
 //! Tests of bulk machines with real fragment files on simulated disks. Each test controls which nodes are up and which messages are lost.
 
 mod migration;
+mod placements;
 mod reconstruction;
 mod redundancy;
 
@@ -43,11 +44,15 @@ struct Node {
     is_silent: bool,
     /// The fragment counts that the node last reported to its engine.
     count: Option<FragmentCount>,
+    /// Its saved placements, by slice.
+    placements: BTreeMap<u16, Bytes>,
 }
 
 struct Nodes {
     nodes: Vec<Node>,
     view: Arc<ClusterView>,
+    /// For the nodes that start from now on.
+    options: BulkOptions,
     now: Now,
     in_flight: VecDeque<Flight>,
     replies: BTreeMap<u64, Response>,
@@ -61,6 +66,8 @@ struct Nodes {
     upload: Actor,
     /// The node and upload of each reconstruction, in starting order.
     reconstructed: Vec<(usize, Actor)>,
+    /// The uploads whose state a node has looked up.
+    looked_up: BTreeSet<Actor>,
     /// The number of fragment moves that were started.
     moved: usize,
     /// Moves are paused.
@@ -92,11 +99,13 @@ impl Nodes {
             let worker = FragmentWorker::new(Arc::clone(&files), files_options());
             let seed = index as u64 + 1;
             let machine = Bulk::new(node_id(index), options(), seed, Arc::clone(&view), Vec::new());
-            Node { machine, files, worker, is_up: true, is_silent: false, count: None }
+            let placements = BTreeMap::new();
+            Node { machine, files, worker, is_up: true, is_silent: false, count: None, placements }
         };
         let mut nodes = Nodes {
             nodes: (0..count).map(node).collect(),
             view: Arc::clone(&view),
+            options: options(),
             now: Now { mono_ns: 1_000_000_000, wall_ms: 1_700_000_000_000 },
             in_flight: VecDeque::new(),
             replies: BTreeMap::new(),
@@ -105,6 +114,7 @@ impl Nodes {
             verdict: Verdict::Open,
             upload: UPLOAD,
             reconstructed: Vec::new(),
+            looked_up: BTreeSet::new(),
             moved: 0,
             is_paused: false,
             postponed: Vec::new(),
@@ -138,7 +148,11 @@ impl Nodes {
                 {
                     self.postponed.push((node, query.number));
                 }
+                BulkEffect::SavePlacements { slice, bytes } => {
+                    self.nodes[node].placements.insert(slice, bytes);
+                }
                 BulkEffect::LookUpUpload(query) => {
+                    self.looked_up.insert(query.upload);
                     if is_for(&query, TaskKind::Mendings) {
                         self.reconstructed.push((node, query.upload));
                     }
@@ -243,11 +257,13 @@ impl Nodes {
         let held = open_fragments(&*files).unwrap();
         self.next += 1;
         let (view, seed) = (Arc::clone(&self.view), self.next + 100);
-        let machine = Bulk::new(node_id(node), options(), seed, view, held);
+        let placements = std::mem::take(&mut self.nodes[node].placements);
+        let saved = placements.values().cloned();
+        let machine = Bulk::open(node_id(node), self.options, seed, view, held, saved);
         let machine = machine.with_new_disk(self.nodes[node].machine.has_new_disk());
         let worker = FragmentWorker::new(Arc::clone(&files), files_options());
         self.nodes[node] =
-            Node { machine, files, worker, is_up: true, is_silent: false, count: None };
+            Node { machine, files, worker, is_up: true, is_silent: false, count: None, placements };
         for other in (0..self.nodes.len()).filter(|other| *other != node) {
             if self.nodes[other].is_up {
                 self.tell(other, BulkInput::PeerUp(node_id(node)));

@@ -58,9 +58,12 @@ impl Features {
     pub const CATALOG: Features = Features(2048);
     /// The node can add a version beneath the newest one.
     pub const OLD_VERSIONS: Features = Features(4096);
+    /// The node records and compares the placements of large values, and tells their holders when one is replaced.
+    pub const PLACEMENTS: Features = Features(8192);
 
     /// All features known to this release.
-    pub const KNOWN: Features = Features(1 | 2 | 4 | 8 | 16 | 32 | 64 | 128 | 256 | 2048 | 4096);
+    pub const KNOWN: Features =
+        Features(1 | 2 | 4 | 8 | 16 | 32 | 64 | 128 | 256 | 2048 | 4096 | 8192);
 
     /// Whether this set includes all features of `other`.
     pub fn contains(self, other: Features) -> bool {

@@ -14,6 +14,14 @@ use crate::streams::{Purpose, Stream};
 /// The maximum number of operations in such a plan. Each upload takes about ten requests.
 const MOST: usize = 40;
 
+/// Earlier seeds have no placements, so that they keep exposing the planted bugs that the tests know them for.
+const FIRST_SEED_WITH_PLACEMENTS: u64 = 400;
+
+/// Whether a seed's holders record placements. In the other plans they behave as in a cluster with a member of an earlier release.
+pub(super) const fn has_placements(seed: u64) -> bool {
+    seed >= FIRST_SEED_WITH_PLACEMENTS && !matches!(seed % 7, 0 | 1 | 4)
+}
+
 /// Adds large values to one in six plans. Returns whether the plan has become an episode.
 pub(super) fn store(plan: &mut Plan) -> bool {
     let mut own = Stream::new(plan.seed, Purpose::Topology, 63);

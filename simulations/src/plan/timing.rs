@@ -63,6 +63,7 @@ impl Plan {
         Self {
             versioning: false,
             old_versions: false,
+            placements: true,
             format: PLAN_FORMAT,
             seed,
             planted: None,

@@ -228,6 +228,10 @@ const SEEDS: &[(&str, u64)] = &[
     ("400-put-outlives-bucket", 693),
     ("401-get-outlives-bucket", 693),
     ("402-deletion-forgets-single-copy", 301),
+    ("403-comparison-not-awaited", 486),
+    ("404-unplaced-unchecked", 409),
+    ("405-placement-outlives-layout", 866),
+    ("406-notice-removes", 1437),
 ];
 
 /// Bugs that random seeds hardly ever expose. Saved plans cover 91, 154 and 171. Bug 112 needs a single-member cluster and a
@@ -311,7 +315,7 @@ fn next_find(bug: &str, start_seed: u64, seeds: u64) -> Option<(u64, bool)> {
 fn each_planted_bug_is_found_and_shrunk() {
     let bugs = planted_bugs();
     // Raise this count when you plant a bug, so that none can vanish unnoticed.
-    assert!(bugs.len() >= 247, "planted bugs are missing: {bugs:?}");
+    assert!(bugs.len() >= 251, "planted bugs are missing: {bugs:?}");
     for name in SEEDS.iter().map(|(name, _)| name).chain(BY_HAND) {
         assert!(bugs.contains(name), "{name} is not a planted bug");
     }

@@ -11,6 +11,7 @@ pub(crate) fn quiet(keys: u16, clients: u16) -> Plan {
     Plan {
         versioning: false,
         old_versions: false,
+        placements: false,
         format: PLAN_FORMAT,
         seed: 7,
         planted: None,

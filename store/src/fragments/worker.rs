@@ -70,8 +70,22 @@ impl<F: Files> FragmentWorker<F> {
                 let scrubbed = self.of_sealed(&name, |sealed| sealed.scrub());
                 scrubbed.map(|bytes| FragmentDone::Sound { bytes })
             }
+            FragmentJob::List { stamp } => Ok(self.list(stamp)),
         };
         done.unwrap_or_else(FragmentDone::Failed)
+    }
+
+    fn list(&self, known_stamp: Option<u64>) -> FragmentDone {
+        let stamp = self.files.stamp();
+        if stamp.is_some() && stamp == known_stamp {
+            return FragmentDone::Listed { stamp, names: None };
+        }
+        let Ok(files) = self.files.list() else {
+            return FragmentDone::Listed { stamp: None, names: Some(Vec::new()) };
+        };
+        let mut names = Vec::from_iter(files.iter().filter_map(|file| FragmentName::parse(file)));
+        names.sort_unstable();
+        FragmentDone::Listed { stamp, names: Some(names) }
     }
 
     /// Reads from a sealed fragment. Corrupt fragments are discarded, so a bad read is retried first.

@@ -139,7 +139,10 @@ impl Shard {
             EntryBody::Record(record) => {
                 match is_hinted {
                     true => self.hints.note(record, self.now.mono_ns),
-                    false => self.note_tombstone(record),
+                    false => {
+                        self.note_tombstone(record);
+                        self.report_replaced_large_values(slot, record);
+                    }
                 }
                 Body::Record(record.clone())
             }
@@ -171,6 +174,24 @@ impl Shard {
         self.unindexed.note(&mut self.table, slot);
         self.table.entry_mut(slot).change();
         slot
+    }
+
+    /// Call this before `record` replaces the one in the slot. A write that replaces a large value always reads the old record, because
+    /// only a version of the same actor is overwritten unread.
+    fn report_replaced_large_values(&mut self, slot: Option<Slot>, record: &Record) {
+        let Some(before) = self.table.record(slot) else { return };
+        let remaining = record.set.versions();
+        for (dot, version) in before.set.versions() {
+            if let Some(manifest) = version.manifest()
+                && remaining.binary_search_by_key(dot, |(dot, _)| *dot).is_err()
+            {
+                self.events.push_back(StoreEvent::LargeValueReplaced {
+                    key: record.key.key_hash(),
+                    upload: dot.actor,
+                    partitions: manifest.parts.iter().map(|part| part.partition).collect(),
+                });
+            }
+        }
     }
 
     /// Updates the cache of tombstone-free partitions, and the set of oversized vector clocks, after a write.

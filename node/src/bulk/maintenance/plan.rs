@@ -13,7 +13,7 @@ use kvorum_ring::NodeId;
 
 use crate::bulk::maintenance::backlog::Risk;
 use crate::bulk::maintenance::migrate::{Keeper, Spares};
-use crate::bulk::maintenance::targets::{Holdings, Move, Targets};
+use crate::bulk::maintenance::targets::{Holdings, Move, Targets, pairs};
 use crate::bulk::placement::row;
 use crate::bulk::task::Turn;
 use crate::bulk::tolerance::{Policy, left};
@@ -54,6 +54,8 @@ pub(crate) struct Plan {
     pub(crate) is_awaited: bool,
     /// The other holders that have to copy a fragment before this node can remove its spares.
     pub(crate) awaits: Vec<NodeId>,
+    /// All fragments are on their target nodes and nowhere else, so no holder has anything to do.
+    pub(crate) is_final: bool,
 }
 
 impl Plan {
@@ -79,7 +81,8 @@ impl Plan {
         let targets = Targets::plan(policy, coding, &nodes, held);
         let (mut copies, mut reconstructs) = work(&targets);
         let spares = spares(&targets, held, turn.me);
-        let mut plan = Plan { margin, is_unreadable, ..Plan::default() };
+        let is_final = away.is_empty() && targets.places().eq(pairs(held));
+        let mut plan = Plan { margin, is_unreadable, is_final, ..Plan::default() };
 
         // Each round retries the nodes that could not write.
         let lately_ms = turn.options.round_ms.saturating_mul(2);

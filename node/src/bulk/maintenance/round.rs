@@ -1,5 +1,8 @@
 //! Maintenance rounds: the order in which a node visits the uploads of which it holds fragments.
 //!
+//! A round visits the uploads that are not settled. Those that have just changed get an earlier visit, in an *urgent pass*. When there is
+//! nothing else to do, the *slow pass* visits all uploads in turn, in case a change has gone unnoticed.
+//!
 //! A round does no reconstruction itself. It defers that work by [`Margin`], and the work runs between rounds, smallest margin first. The
 //! most endangered parts therefore come first, and rounds keep freeing space and finding more urgent work during a long repair. Requested
 //! visits precede both. So do unchecked uploads, because status and readiness wait for them. A requested visit that has to defer a
@@ -14,6 +17,8 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
+use kvorum_protocol::Actor;
+use kvorum_ring::KeyHash;
 use kvorum_store::Now;
 use kvorum_store::clock::NS_PER_MS;
 
@@ -38,9 +43,16 @@ pub(crate) struct Visit {
     pub(crate) reconstructs: Option<Margin>,
     /// Whether to retry nodes whose last write failed. This happens once per round.
     pub(crate) retries: bool,
+    /// Whether an open upload is left to the next round.
+    pub(crate) skips_open: bool,
 }
 
 impl Visit {
+    /// A visit that defers all work.
+    fn survey(upload: UploadName) -> Visit {
+        Visit { upload, reconstructs: None, retries: false, skips_open: false }
+    }
+
     /// Whether this visit is a retry from the backlog.
     pub(crate) fn is_repeated(&self) -> bool {
         self.reconstructs.is_some() && !self.retries
@@ -59,8 +71,21 @@ struct Retry {
     fragments: u64,
 }
 
+/// The urgent and the slow pass. Each has the last upload that it has visited, and the time of its next visit.
+#[derive(Clone, Copy, Debug)]
+struct Passes {
+    last_urgent: Option<UploadName>,
+    urgent_ns: Option<u64>,
+    /// It starts at a random position, so that frequent restarts do not leave the last uploads unvisited.
+    last_slow: Option<UploadName>,
+    slow_ns: Option<u64>,
+    slow_pass_ms: u64,
+}
+
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Round {
+    /// `None` if no upload is ever settled.
+    passes: Option<Passes>,
     /// The last upload visited in the current round.
     last: Option<UploadName>,
     /// A visit is running.
@@ -86,12 +111,21 @@ pub(crate) struct Round {
 }
 
 impl Round {
+    /// Rounds with an urgent pass, and a slow pass that begins at this key.
+    pub(crate) fn with_passes(slow_pass_ms: u64, key: KeyHash) -> Round {
+        let last_slow = Some(UploadName { key, upload: Actor(0) });
+        let passes =
+            Passes { last_urgent: None, urgent_ns: None, last_slow, slow_ns: None, slow_pass_ms };
+        Round { passes: Some(passes), ..Round::default() }
+    }
+
     /// When the next visit is due, in monotonic nanoseconds, if none is under way.
     pub(crate) fn next_ns(&self, holder: &Holder) -> Option<u64> {
         let is_idle = self.ordered.is_empty() && self.deferred.is_empty();
         let check_ns = (holder.unsettled().unchecked() > 0).then_some(self.check_ns);
         let others = self.again.map(|again| again.at_ns).into_iter().chain(check_ns);
-        let next_ns = others.fold(self.next_ns, u64::min);
+        let passes = self.passes.iter().flat_map(|it| [it.urgent_ns, it.slow_ns]).flatten();
+        let next_ns = others.chain(passes).fold(self.next_ns, u64::min);
         (!self.is_busy && !holder.is_idle()).then_some(if is_idle { next_ns } else { 0 })
     }
 
@@ -111,11 +145,13 @@ impl Round {
         let ordered = if yields { None } else { self.ordered.pop_front() };
         self.is_requested = ordered.is_some();
         let visit = ordered
-            .map(|upload| Visit { upload, reconstructs, retries: true })
+            .map(|upload| Visit { reconstructs, retries: true, ..Visit::survey(upload) })
             .or_else(|| self.next_unchecked(now, holder))
+            .or_else(|| self.next_urgent(now, every_ms, holder))
             .or_else(|| self.next_of_round(now, every_ms, holder))
             .or_else(|| self.next_deferred(holder))
-            .or_else(|| self.next_retry(now, every_ms, is_changing, holder));
+            .or_else(|| self.next_retry(now, every_ms, is_changing, holder))
+            .or_else(|| self.next_of_slow_pass(now, every_ms, holder));
         self.is_busy = visit.is_some();
         visit
     }
@@ -129,7 +165,38 @@ impl Round {
         if self.checked.is_none() && last.is_some() && holder.unsettled().unchecked() > 0 {
             self.check_ns = now.after_ms(limits::AGAIN_MS);
         }
-        self.checked.map(|upload| Visit { upload, reconstructs: None, retries: false })
+        self.checked.map(Visit::survey)
+    }
+
+    fn next_urgent(&mut self, now: Now, every_ms: u64, holder: &Holder) -> Option<Visit> {
+        let passes = self.passes.as_mut()?;
+        if passes.urgent_ns.is_some_and(|at_ns| at_ns <= now.mono_ns) {
+            passes.last_urgent = holder.inventory().next_urgent(passes.last_urgent);
+            if let Some(upload) = passes.last_urgent {
+                return Some(Visit { skips_open: true, ..Visit::survey(upload) });
+            }
+            passes.urgent_ns = None;
+        }
+        if passes.urgent_ns.is_none() && holder.inventory().has_urgent() {
+            passes.urgent_ns =
+                Some(now.after_ms(every_ms.div_ceil(limits::URGENT_PASSES_PER_ROUND)));
+        }
+        None
+    }
+
+    fn next_of_slow_pass(&mut self, now: Now, every_ms: u64, holder: &Holder) -> Option<Visit> {
+        let (passes, inventory) = (self.passes.as_mut()?, holder.inventory());
+        let visits = limits::SLOW_PASS_VISITS.max(inventory.uploads() as u64);
+        let pause_ms = limits::SLOW_VISIT_MS.max(passes.slow_pass_ms / visits);
+        let first_ns = now.after_ms(pause_ms.max(every_ms));
+        if now.mono_ns < *passes.slow_ns.get_or_insert(first_ns) {
+            return None;
+        }
+        passes.slow_ns = Some(now.after_ms(pause_ms));
+        let next = inventory.next_upload(passes.last_slow);
+        passes.last_slow = next.or_else(|| inventory.next_upload(None));
+        // The rounds visit the others.
+        passes.last_slow.filter(|upload| inventory.placement(*upload).is_some()).map(Visit::survey)
     }
 
     fn next_of_round(&mut self, now: Now, every_ms: u64, holder: &Holder) -> Option<Visit> {
@@ -148,7 +215,7 @@ impl Round {
                 self.hurry(now);
             }
         }
-        self.last.map(|upload| Visit { upload, reconstructs: None, retries: true })
+        self.last.map(|upload| Visit { retries: true, ..Visit::survey(upload) })
     }
 
     fn next_deferred(&mut self, holder: &Holder) -> Option<Visit> {
@@ -156,7 +223,7 @@ impl Round {
         if let Some(next) = holder.next_upload(Some(upload)).filter(|next| *next <= last) {
             self.deferred.insert(margin, (next, last));
         }
-        Some(Visit { upload, reconstructs: Some(margin), retries: true })
+        Some(Visit { reconstructs: Some(margin), retries: true, ..Visit::survey(upload) })
     }
 
     fn next_retry(
@@ -172,7 +239,7 @@ impl Round {
         }
         again.last = holder.unsettled().next(again.last);
         if let Some(upload) = again.last {
-            return Some(Visit { upload, reconstructs: Some(Margin::Whole), retries: false });
+            return Some(Visit { reconstructs: Some(Margin::Whole), ..Visit::survey(upload) });
         }
         let fragments = holder.unsettled().fragments();
         let has_gained = fragments < std::mem::replace(&mut again.fragments, fragments);
@@ -236,18 +303,23 @@ impl Round {
 #[cfg(test)]
 mod tests {
     use kvorum_protocol::{Actor, PartId};
-    use kvorum_ring::KeyHash;
+    use kvorum_ring::{KeyHash, NodeId};
     use kvorum_store::clock::NS_PER_MS;
     use kvorum_store::{FragmentName, Now};
 
     use super::{Holder, Margin, Round, UploadName};
+    use crate::bulk::inventory::Inventory;
     use crate::limits::{HURRY_MS, ROUND_MS};
+
+    fn holder_of(names: Vec<FragmentName>) -> Holder {
+        Holder::new(Inventory::new(NodeId(1), names, None), KeyHash(0), None)
+    }
 
     /// Makes up to `most` due visits to uploads with these margins. Returns the uploads selected for reconstruction.
     fn visit(round: &mut Round, at_ms: u64, margins: &[usize], most: usize) -> Vec<u64> {
         let (key, part) = (KeyHash(0), PartId(0));
         let name = |upload| FragmentName { key, upload: Actor(upload), part, index: 0 };
-        let holder = Holder::new((0..margins.len() as u64).map(name).collect(), key, None);
+        let holder = holder_of((0..margins.len() as u64).map(name).collect());
         let (now, mut reconstructed) = (Now { mono_ns: at_ms * NS_PER_MS, wall_ms: 0 }, Vec::new());
         for _ in 0..most {
             let Some(visit) = round.next(now, ROUND_MS, false, &holder) else { break };
@@ -273,7 +345,7 @@ mod tests {
     fn repeated_requests_do_not_starve_migration() {
         let (key, upload) = (KeyHash(0), Actor(0));
         let name = FragmentName { key, upload, part: PartId(0), index: 0 };
-        let holder = Holder::new([name].into_iter().collect(), key, None);
+        let holder = holder_of(vec![name]);
         let (mut round, upload) = (Round::default(), UploadName { key, upload });
         let migrates = (0..4).any(|_| {
             round.order(upload);

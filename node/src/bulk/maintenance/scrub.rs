@@ -11,6 +11,7 @@ use kvorum_ring::KeyHash;
 use kvorum_store::{FragmentName, Now};
 
 use crate::bulk::BulkOptions;
+use crate::bulk::inventory::Inventory;
 use crate::bulk::message::UploadName;
 use crate::limits;
 
@@ -73,7 +74,7 @@ impl Scrub {
         &mut self,
         now: Now,
         options: &BulkOptions,
-        held: &BTreeSet<FragmentName>,
+        held: &Inventory,
     ) -> Option<FragmentName> {
         if self.is_busy {
             return None;
@@ -87,7 +88,7 @@ impl Scrub {
         if now.mono_ns < self.next_ns || options.scrub_bytes_per_s == 0 {
             return None;
         }
-        if self.read >= held.len() {
+        if self.read >= held.fragments() {
             let next_pass_ns = self.began_ns.saturating_add(options.scrub_every_ms * 1_000_000);
             if self.read > 0 && now.mono_ns < next_pass_ns {
                 self.next_ns = next_pass_ns;
@@ -95,7 +96,7 @@ impl Scrub {
             }
             (self.began_ns, self.read) = (now.mono_ns, 0);
         }
-        self.last = after(held, self.last);
+        self.last = held.next_fragment(self.last).or_else(|| held.next_fragment(None));
         self.is_busy = self.last.is_some();
         self.read += 1;
         self.last

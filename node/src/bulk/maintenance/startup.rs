@@ -1,7 +1,8 @@
 //! The startup check: proves that this node lacks no fragments, and that its new disk leaves no write short of a copy.
 //!
 //! A node cannot tell by itself, because no record lists its fragments. It therefore requests a check from every member, including itself.
-//! Each member checks all values of which it holds fragments, and reports its [`Backlog`]. The node polls until every member is done.
+//! Each member compares its placements with its peers, visits the values that differ or have none, and reports its [`Backlog`]. The node
+//! polls until every member is done.
 //!
 //! **The check is requested twice.** Until a holder receives the first request, it may drop a fragment that this node has vouched for
 //! before it lost its disk. Members that have reported by then do not notice that. The second check begins when no holder can do so any
@@ -69,8 +70,6 @@ pub(crate) struct Startup {
     done: BTreeSet<NodeId>,
     /// Reachable members that are not done.
     awaited: Vec<NodeId>,
-    /// The features in each peer's last greeting.
-    greetings: BTreeMap<NodeId, Features>,
     /// The last check that each peer has requested.
     requested: BTreeMap<NodeId, u64>,
     /// The number of the last full sync that this node has begun, and the unfinished one that each node waits for.
@@ -93,7 +92,6 @@ impl Startup {
             reports: BTreeMap::new(),
             done: BTreeSet::new(),
             awaited: Vec::new(),
-            greetings: BTreeMap::new(),
             requested: BTreeMap::new(),
             last_sync: 0,
             syncing: BTreeMap::new(),
@@ -164,10 +162,6 @@ impl Startup {
         self.is_open().then_some(self.next_ns)
     }
 
-    pub(crate) fn note_greeting(&mut self, peer: NodeId, features: Features) {
-        self.greetings.insert(peer, features);
-    }
-
     /// Records a peer's request, and returns whether it begins a new check.
     pub(crate) fn is_new_check(&mut self, peer: NodeId, check: u64) -> bool {
         let known = self.requested.insert(peer, check);
@@ -233,9 +227,9 @@ impl Startup {
     /// Whether a member is known to run a release that does not understand `Check`.
     ///
     /// Features that have not arrived yet look like those of the first release. Only the member's greeting tells the two apart.
-    fn is_too_old(&self, member: &MemberView) -> bool {
+    fn is_too_old(member: &MemberView, peers: &Holders) -> bool {
         let listed = Some(member.features).filter(|features| *features != Features::NONE);
-        let known = listed.or(self.greetings.get(&member.id).copied());
+        let known = listed.or(peers.greeting(member.id));
         known.is_some_and(|features| !features.contains(Features::REDUNDANCY))
     }
 
@@ -243,7 +237,7 @@ impl Startup {
     pub(crate) fn advance(&mut self, now: Now, view: &ClusterView, peers: &Holders) -> Step {
         let passed_ms =
             now.mono_ns.saturating_sub(*self.began_ns.get_or_insert(now.mono_ns)) / NS_PER_MS;
-        let members = view.members.iter().filter(|member| !self.is_too_old(member));
+        let members = view.members.iter().filter(|member| !Startup::is_too_old(member, peers));
         let open = members.map(|member| member.id).filter(|node| !self.done.contains(node));
         let (awaited, absent): (Vec<NodeId>, Vec<NodeId>) =
             open.partition(|node| *node == self.me || peers.up.contains(node));

@@ -10,7 +10,8 @@
 //!   survey the holders (`plan.rs`)
 //!     ├─ below full redundancy: record the risk (`backlog.rs`); unreadable twice in a row: the value is lost
 //!     ├─ missing fragments: reconstruct them, if the upload is open, is a value or has corrupt records (`reconstruct.rs`)
-//!     └─ misplaced fragments: migrate them, even if the upload's state is undecided (`migrate.rs`)
+//!     ├─ misplaced fragments: migrate them, even if the upload's state is undecided (`migrate.rs`)
+//!     └─ a value with all fragments in place: record its placement, which settles it (`inventory.rs`)
 //! ```
 //!
 //! A leaving node therefore waits for that decision only if a part lacks fragments. Less urgent parts are deferred (`round.rs`).
@@ -22,6 +23,7 @@ use kvorum_protocol::message::{Response, TaskKind};
 use kvorum_protocol::{Part, PartId, RecordKey};
 use kvorum_ring::NodeId;
 
+use crate::bulk::inventory::Placement;
 use crate::bulk::maintenance::backlog::{Entry, Risk};
 use crate::bulk::maintenance::migrate::Migrate;
 use crate::bulk::maintenance::plan::{Need, Plan};
@@ -72,6 +74,8 @@ struct Findings {
     lacking: BTreeSet<NodeId>,
     /// The upload is a value, and too few fragments of one of its parts were found.
     is_unreadable: bool,
+    /// Some holder has work to do, now or later.
+    has_work: bool,
 }
 
 /// A part that has a local fragment or is listed in the value's manifest.
@@ -238,8 +242,9 @@ impl VisitUpload {
             return Progress::Done;
         }
         let lowest = found.values().filter_map(|holdings| holdings.keys().next()).min().copied();
-        let Findings { due, left, awaits, mut risk, lacking, is_unreadable } =
+        let Findings { due, left, awaits, mut risk, lacking, is_unreadable, has_work } =
             self.examine(turn, &key, &found);
+        let placement = self.placement(turn, &key, &found, has_work);
         let before = turn.holder.unsettled().get(upload).map(|entry| entry.risk);
         let is_undecided = !self.is_value && !self.is_ending;
         let stays_lost = before == Some(Risk::Lost) && (is_unreadable || is_undecided);
@@ -292,7 +297,32 @@ impl VisitUpload {
             entry.has_unreadable_headers = false;
             entry.needs_absent_nodes = is_unreadable && risk == Risk::Waiting;
         });
-        if risk == Risk::Repairing {
+        self.conclude(turn, placement, due)
+    }
+
+    /// The placement of a value that needs no work, if all members can compare it.
+    fn placement(
+        &self,
+        turn: &Turn<'_>,
+        key: &RecordKey,
+        found: &Locations,
+        has_work: bool,
+    ) -> Option<Placement> {
+        (self.is_value && !has_work && turn.records_placements())
+            .then(|| Placement::of(self.visit.upload, found, turn.policy(key).full.nodes))
+    }
+
+    /// Settles the upload if it has left the backlog. Otherwise starts its work.
+    fn conclude(
+        &mut self,
+        turn: &mut Turn<'_>,
+        placement: Option<Placement>,
+        due: Vec<Due>,
+    ) -> Progress {
+        let risk = turn.holder.unsettled().get(self.visit.upload).map(|entry| entry.risk);
+        let placement = placement.filter(|_| risk.is_none());
+        turn.holder.inventory_mut().end_survey(self.visit.upload, placement);
+        if risk == Some(Risk::Repairing) {
             turn.round.ensure_retry(turn.now);
         }
         self.begin_work(turn, due)
@@ -337,7 +367,8 @@ impl VisitUpload {
         // These parts arrived during the visit, or their headers could not be read.
         let unknown = found.iter().filter(|(id, _)| !self.held.contains_key(id));
         let left = unknown.filter_map(|(_, holdings)| holdings.get(&turn.me)).flatten().count();
-        let mut findings = Findings { left: left as u64, ..Findings::default() };
+        let has_work = found.keys().any(|id| !self.held.contains_key(id));
+        let mut findings = Findings { left: left as u64, has_work, ..Findings::default() };
         for (id, Held { number, part, need }) in &self.held {
             let holdings = found.get(id).unwrap_or(&nothing);
             if !self.is_value && *need != Need::No {
@@ -350,6 +381,8 @@ impl VisitUpload {
                 );
             }
             let plan = Plan::of(turn, &policy, (part, *need), holdings);
+            let is_dropped = *need == Need::No && holdings.is_empty();
+            findings.has_work |= !is_dropped && (*need != Need::Yes || !plan.is_final);
             findings.is_unreadable |= plan.is_unreadable && self.is_value && *need == Need::Yes;
             // An unreadable part of an open upload is no risk, because the upload cannot finish with it.
             if !plan.is_unreadable || self.is_value || *need == Need::Perhaps {
@@ -423,8 +456,7 @@ impl VisitUpload {
 
 impl Task for VisitUpload {
     fn start(&mut self, turn: &mut Turn<'_>) -> Progress {
-        // The check covers only the parts that are held now, so a fragment that is sealed later must mark the upload again.
-        turn.holder.unsettled_mut().begin_check(self.visit.upload);
+        turn.holder.begin_visit(self.visit.upload);
         turn.ask(turn.me, 0, BulkMessage::Describe(self.visit.upload));
         turn.wait_long();
         Progress::Waiting
@@ -472,6 +504,8 @@ impl Task for VisitUpload {
             }
             Verdict::Postponed => return Progress::Done,
             Verdict::Unsure | Verdict::Corrupt => self.need_all(Need::Perhaps),
+            // Its parts may lack fragments that are just being sealed.
+            Verdict::Open if self.visit.skips_open => return Progress::Done,
             Verdict::Open => self.need_all(Need::Yes),
             Verdict::Ending => self.need_all(Need::No),
             Verdict::Value { manifest, is_agreed } => {

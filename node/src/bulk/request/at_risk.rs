@@ -35,6 +35,8 @@ impl ListValues {
         let next = entries.find(|(_, entry)| entry.risk >= least && entry.is_counted);
         let next = next.map(|(upload, _)| *upload);
         drop(entries);
+        let settled = turn.holder.inventory().next_counted(self.last).filter(|_| !omits_waiting);
+        let next = next.into_iter().chain(settled).min();
         match next {
             Some(upload) if self.values.len() < limits::AT_RISK_PAGE => {
                 self.last = Some(upload);
@@ -70,15 +72,16 @@ impl Task for ListValues {
             }
             _ => None,
         };
-        if let Some(UploadName { upload, .. }) = self.last
-            && let Some(entry) = self.last.and_then(|last| turn.holder.unsettled().get(last))
-            && let Some(RecordKey { bucket, key, .. }) = key.or(entry.key.as_deref().cloned())
-        {
+        let Some(last) = self.last else { return self.next(turn) };
+        let entry = turn.holder.unsettled().get(last);
+        let key = key.or_else(|| entry?.key.as_deref().cloned());
+        let is_still_listed = entry.is_some() || turn.holder.inventory().placement(last).is_some();
+        if let Some(RecordKey { bucket, key, .. }) = key.filter(|_| is_still_listed) {
             self.values.push(ValueAtRisk {
                 bucket: bucket.plain().into_owned(),
                 key,
-                upload,
-                is_lost: entry.risk == Risk::Lost,
+                upload: last.upload,
+                is_lost: entry.is_some_and(|entry| entry.risk == Risk::Lost),
             });
         }
         self.next(turn)

@@ -11,7 +11,7 @@ use kvorum_ring::NodeId;
 
 use crate::bulk::message::{BulkMessage, FragmentWrite, Refusal, UploadName};
 use crate::bulk::placement::too_few;
-use crate::bulk::request::location_cache::Places;
+use crate::bulk::request::location_cache::{Places, of_whole_part};
 use crate::bulk::task::{Progress, Task, Turn};
 
 /// Writes one fragment to its holder, which is usually this node.
@@ -63,18 +63,20 @@ impl Task for StoreFragment {
     }
 }
 
-/// Finds the holders of a part's fragments.
+/// Finds the holders of a part's fragments. It asks all members only if the preferred holders lack one.
 pub(crate) struct Locate {
     upload: UploadName,
     part: Part,
     places: Places,
     /// Members that have replied.
     heard: usize,
+    /// Only the preferred holders were asked so far.
+    is_narrow: bool,
 }
 
 impl Locate {
     pub(crate) fn new(upload: UploadName, part: Part) -> Locate {
-        Locate { upload, part, places: Places::new(), heard: 0 }
+        Locate { upload, part, places: Places::new(), heard: 0, is_narrow: false }
     }
 
     fn answer(&self, turn: &mut Turn<'_>, places: &Places) -> Progress {
@@ -90,11 +92,21 @@ impl Locate {
 
 impl Task for Locate {
     fn start(&mut self, turn: &mut Turn<'_>) -> Progress {
-        if let Some(places) = turn.locations.get(turn.now, self.upload) {
+        if let Some(places) = turn.cached_places(self.upload, &self.part) {
             return self.answer(turn, &places);
         }
         *turn.alarm_ns = turn.now.after_ms(turn.options.patience_ms).min(*turn.alarm_ns);
-        turn.ask_all(&BulkMessage::Find(self.upload));
+        let question = BulkMessage::Find(self.upload);
+        match turn.preferred_holders(&self.part) {
+            Some(preferred) => {
+                self.is_narrow = true;
+                // These numbers differ from those of a later survey of all members.
+                for (number, node) in (1 << u16::BITS..).zip(preferred) {
+                    turn.ask(node, number, question.clone());
+                }
+            }
+            None => turn.ask_all(&question),
+        }
         Progress::Waiting
     }
 
@@ -112,6 +124,15 @@ impl Task for Locate {
             }
         }
         if !turn.open.is_empty() {
+            return Progress::Waiting;
+        }
+        if std::mem::take(&mut self.is_narrow) {
+            if let Some(places) = of_whole_part(std::mem::take(&mut self.places), &self.part) {
+                turn.locations.insert(turn.now, self.upload, Arc::clone(&places));
+                return self.answer(turn, &places);
+            }
+            self.heard = 0;
+            turn.ask_all(&BulkMessage::Find(self.upload));
             return Progress::Waiting;
         }
         let places = Arc::new(std::mem::take(&mut self.places));

@@ -3,10 +3,10 @@
 //! Entries may be stale. If a holder no longer has a fragment, the read fails and all members are asked again. A node that only passes
 //! locations to clients never sees that failure, so entries also expire.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
-use kvorum_protocol::PartId;
+use kvorum_protocol::{Part, PartId};
 use kvorum_ring::NodeId;
 use kvorum_store::Now;
 
@@ -15,6 +15,18 @@ use crate::limits;
 
 /// The fragment locations of one upload: `(index, holder)` pairs by part.
 pub(crate) type Places = BTreeMap<PartId, Vec<(u8, NodeId)>>;
+
+/// The number of a part's distinct fragments that have a known holder.
+pub(crate) fn count_located(places: &Places, part: &Part) -> usize {
+    let held = places.get(&part.id).into_iter().flatten();
+    BTreeSet::from_iter(held.map(|(index, _)| *index)).len()
+}
+
+/// The locations of one part alone, if all its fragments have one.
+pub(crate) fn of_whole_part(mut places: Places, part: &Part) -> Option<Arc<Places>> {
+    places.retain(|id, _| *id == part.id);
+    (count_located(&places, part) == part.coding.fragments()).then(|| Arc::new(places))
+}
 
 #[derive(Clone, Debug, Default)]
 pub(crate) struct LocationCache {

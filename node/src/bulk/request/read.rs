@@ -3,6 +3,9 @@
 //! The code is systematic: the first k fragments of a piece are its plain bytes. A read therefore contacts only the holders whose fragments
 //! overlap the range. If one is slow or fails, the same cells of other fragments are read, and the missing bytes are decoded from any k.
 //!
+//! A holder reads its own fragments without asking anyone. Other reads ask the part's preferred holders, and all members only if those lack
+//! a fragment or are slow.
+//!
 //! Too few fragments do not prove data loss. The value may have been replaced and collected, so the key is read again from a majority of
 //! its owners. A migrating fragment may also have been missed at both holders, so the survey is repeated until two results agree.
 
@@ -21,7 +24,7 @@ use kvorum_ring::{KeyHash, NodeId};
 use kvorum_store::FragmentName;
 
 use crate::bulk::message::{BulkMessage, Refusal, UploadName};
-use crate::bulk::request::location_cache::Places;
+use crate::bulk::request::location_cache::{Places, count_located, of_whole_part};
 use crate::bulk::task::{Progress, Task, Turn};
 use crate::engine::Verdict;
 
@@ -60,7 +63,7 @@ fn cells_of(part: &Part, offset: u32, length: u32) -> BTreeMap<Cells, Gathering>
 }
 
 enum Phase {
-    /// Asking all members for their fragments.
+    /// Asking members for their fragments.
     Finding(Places),
     Reading(Arc<Places>),
     /// Too few fragments were found. Asking the key's owners whether the value is still live.
@@ -81,6 +84,8 @@ pub(crate) struct ReadRange {
     is_slow: bool,
     /// The locations come from a survey, not from the cache.
     is_fresh: bool,
+    /// Only this node or the preferred holders were considered so far.
+    is_narrow: bool,
     /// A possible holder was unreachable or did not reply in time.
     lacks_replies: bool,
     /// Too few fragments were found without the slow members, so the survey waits for all.
@@ -105,6 +110,7 @@ impl ReadRange {
             deadline_ns: 0,
             is_slow: false,
             is_fresh: false,
+            is_narrow: false,
             lacks_replies: false,
             is_patient: false,
             findings: [None, None],
@@ -123,8 +129,18 @@ impl ReadRange {
         self.next
     }
 
+    /// This node's fragments of the part, if the range needs no other.
+    fn own_places(&self, turn: &Turn<'_>) -> Option<Places> {
+        let own = turn.holder.inventory().of_part(self.upload(), self.range.part.id);
+        let mut wanted = self.gathered.values().flat_map(|gathering| &gathering.wanted);
+        let is_enough = turn.options.trusts_placements && wanted.all(|index| own.contains(index));
+        let held = own.into_iter().map(|index| (index, turn.me));
+        is_enough.then(|| Places::from([(self.range.part.id, held.collect())]))
+    }
+
+    /// Surveys all members.
     fn find(&mut self, turn: &mut Turn<'_>) -> Progress {
-        self.is_fresh = true;
+        (self.is_fresh, self.is_narrow) = (true, false);
         self.unreadable.clear();
         self.lacks_replies = !turn.reaches_all();
         self.gathered.values_mut().for_each(|gathering| gathering.tried.clear());
@@ -139,14 +155,20 @@ impl ReadRange {
     /// Whether the members that have replied hold enough fragments.
     fn knows_enough(&self) -> bool {
         let Phase::Finding(places) = &self.phase else { return true };
-        let held = places.get(&self.range.part.id).map_or(&[][..], Vec::as_slice);
-        let found: BTreeSet<u8> = held.iter().map(|(index, _)| *index).collect();
-        found.len() >= usize::from(self.range.part.coding.data)
+        count_located(places, &self.range.part) >= usize::from(self.range.part.coding.data)
     }
 
     /// Evaluates the survey once all members have replied or timed out.
     fn found(&mut self, turn: &mut Turn<'_>) -> Progress {
         let Phase::Finding(places) = &mut self.phase else { return Progress::Waiting };
+        if std::mem::take(&mut self.is_narrow) {
+            let Some(places) = of_whole_part(std::mem::take(places), &self.range.part) else {
+                return self.find(turn);
+            };
+            turn.locations.insert(turn.now, self.upload(), Arc::clone(&places));
+            self.phase = Phase::Reading(places);
+            return self.read(turn);
+        }
         let places = Arc::new(std::mem::take(places));
         let held = places.get(&self.range.part.id).into_iter().flatten().copied().collect();
         self.findings = [Some(held), self.findings[0].take()];
@@ -344,13 +366,22 @@ impl Task for ReadRange {
     fn start(&mut self, turn: &mut Turn<'_>) -> Progress {
         self.deadline_ns = *turn.alarm_ns;
         *turn.alarm_ns = turn.now.after_ms(turn.options.patience_ms).min(self.deadline_ns);
-        match turn.locations.get(turn.now, self.upload()) {
-            Some(places) => {
-                self.phase = Phase::Reading(places);
-                self.read(turn)
-            }
-            None => self.find(turn),
+        if let Some(places) = turn.cached_places(self.upload(), &self.range.part) {
+            self.phase = Phase::Reading(places);
+            return self.read(turn);
         }
+        self.is_narrow = true;
+        if let Some(places) = self.own_places(turn) {
+            self.phase = Phase::Reading(Arc::new(places));
+            return self.read(turn);
+        }
+        let Some(preferred) = turn.preferred_holders(&self.range.part) else {
+            return self.find(turn);
+        };
+        for node in preferred {
+            self.ask(turn, node, BulkMessage::Find(self.upload()));
+        }
+        Progress::Waiting
     }
 
     fn on_answer(
@@ -437,6 +468,7 @@ impl Task for ReadRange {
         }
         *turn.alarm_ns = turn.now.after_ms(turn.options.patience_ms).min(self.deadline_ns);
         match self.phase {
+            _ if self.is_narrow => self.lack(turn),
             // Keep waiting for slow members only if they may be needed.
             Phase::Finding(_) if self.is_patient || !self.knows_enough() => Progress::Waiting,
             Phase::Finding(_) => {

@@ -1,4 +1,4 @@
-//! The I/O threads for fragment files: a few throttled writers and a few readers.
+//! The I/O threads for fragment files: a few throttled writers, a few readers, and one that lists the directory.
 
 use std::io;
 use std::sync::Arc;
@@ -23,6 +23,8 @@ pub(crate) struct Lanes {
     writers: Vec<Lane<Numbered<FragmentJob>>>,
     readers: Vec<Lane<Numbered<FragmentJob>>>,
     next_reader: usize,
+    /// A listing can take seconds, and must not delay reads.
+    lister: Lane<Numbered<FragmentJob>>,
     threads: Vec<JoinHandle<()>>,
 }
 
@@ -57,12 +59,16 @@ impl Lanes {
             let run = move |(number, job)| (number, read(&mut worker, job));
             readers.push(Lane::start("fragments", run, reports, &mut threads)?);
         }
-        Ok(Lanes { writers, readers, next_reader: 0, threads })
+        let mut worker = worker();
+        let run = move |(number, job)| (number, worker.run(job));
+        let lister = Lane::start("fragments", run, reports, &mut threads)?;
+        Ok(Lanes { writers, readers, next_reader: 0, lister, threads })
     }
 
     pub(crate) fn dispatch(&mut self, number: u64, job: FragmentJob) {
         let part = match job {
             FragmentJob::Remove { names } => return self.remove(number, names),
+            FragmentJob::List { .. } => return self.lister.push((number, job)),
             FragmentJob::Write { ref head, .. } => Some(head.part),
             FragmentJob::Seal { name, .. } => Some(name.part),
             _ => None,
@@ -102,8 +108,8 @@ impl Lanes {
     }
 
     pub(crate) fn stop(self) {
-        let Lanes { writers, readers, threads, .. } = self;
-        drop((writers, readers));
+        let Lanes { writers, readers, lister, threads, .. } = self;
+        drop((writers, readers, lister));
         for thread in threads {
             let _ = thread.join();
         }

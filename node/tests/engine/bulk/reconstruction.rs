@@ -3,12 +3,12 @@
 use bytes::Bytes;
 use kvorum_protocol::message::GetValue;
 use kvorum_protocol::{Actor, Dot, Manifest, Part};
-use kvorum_store::{FragmentJob, open_fragments};
+use kvorum_store::{Files, FragmentJob, open_fragments};
 
 use super::{MINUTES, Nodes, PIECE, value};
 
 /// Stores `count` single-part values. Their uploads are numbered from 0.
-fn store_values(nodes: &mut Nodes, count: u64) -> Vec<Part> {
+pub(super) fn store_values(nodes: &mut Nodes, count: u64) -> Vec<Part> {
     let store = |number| {
         nodes.upload = Actor(number);
         let part = nodes.store(0, &value(PIECE)).unwrap();
@@ -19,13 +19,14 @@ fn store_values(nodes: &mut Nodes, count: u64) -> Vec<Part> {
     (0..count).map(store).collect()
 }
 
-/// Restarts a node and removes its fragments of the matching uploads.
+/// Restarts a node without its fragments of the matching uploads.
 fn lose(nodes: &mut Nodes, node: usize, is_lost: impl Fn(Actor) -> bool) {
     nodes.kill(node);
-    nodes.start(node);
     let mut names = open_fragments(&*nodes.nodes[node].files).unwrap();
     names.retain(|name| is_lost(name.upload));
     nodes.nodes[node].worker.run(FragmentJob::Remove { names });
+    nodes.nodes[node].files.sync_dir().unwrap();
+    nodes.start(node);
 }
 
 #[test]

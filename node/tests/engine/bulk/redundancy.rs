@@ -49,18 +49,18 @@ impl Nodes {
         self.nodes.iter().filter(|node| node.is_up).map(|node| node.machine.status()).collect()
     }
 
-    fn is_safe(&self) -> bool {
+    pub(super) fn is_safe(&self) -> bool {
         self.statuses().iter().all(LargeValueStatus::is_safe)
     }
 
     /// The numbers of at-risk and lost values.
-    fn counted(&self) -> (u64, u64) {
+    pub(super) fn counted(&self) -> (u64, u64) {
         let sum = |count: fn(&LargeValueStatus) -> u64| self.statuses().iter().map(count).sum();
         (sum(|status| status.at_risk.counted), sum(|status| status.lost.counted))
     }
 
     /// For each value in any node's at-risk listing: whether it is lost.
-    fn listed(&mut self) -> Vec<bool> {
+    pub(super) fn listed(&mut self) -> Vec<bool> {
         let up: Vec<usize> = (0..self.nodes.len()).filter(|node| self.nodes[*node].is_up).collect();
         let list = Request::AtRisk(ListAtRisk { after: None, options: request_options() });
         let page = |node| match self.ask(node, list.clone()) {

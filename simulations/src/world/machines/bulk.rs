@@ -13,6 +13,7 @@ use bytes::Bytes;
 use kvorum_node::bulk::{Bulk, BulkEffect, BulkFrame, BulkInput, BulkMessage, BulkOptions};
 use kvorum_node::engine::planted::Planted;
 use kvorum_node::engine::{ClientId, ClusterView, Input, Verdict};
+use kvorum_node::limits::{LISTED_PLACEMENTS, SLOW_PASS_VISITS};
 use kvorum_protocol::codec::{Wire, Writer, decode};
 use kvorum_protocol::message::Request;
 use kvorum_protocol::{Actor, PartId};
@@ -28,6 +29,7 @@ use crate::checkers::{p16_reconstruction, p17_fragment_gc};
 use crate::fragments::Fragment;
 use crate::network::Arrival;
 use crate::plan::{LargePlan, Operation, Plan, Rule};
+use crate::reached::Rare;
 use crate::streams::Purpose;
 use crate::violation::{Property, Violation};
 use crate::world::checks::fragments::Unable;
@@ -72,7 +74,7 @@ pub(crate) struct BulkProcess {
     unreadable: BTreeSet<FragmentName>,
     /// The last startup check that each peer has requested.
     requested: BTreeMap<NodeId, u64>,
-    /// The uploads that were held or being written at the last new request, and for which no visit has begun since.
+    /// The uploads that were being written, or held and not settled, at the last new request, and for which no visit has begun since.
     unvisited: BTreeSet<u64>,
     /// The fragments that are being written, each with whether a new request has arrived since its first piece.
     unsealed: BTreeMap<FragmentName, bool>,
@@ -206,7 +208,11 @@ fn options(
     let rounds = |ms| if is_maintaining { ms } else { NEVER_MS };
     let planted = plan.planted.as_deref().and_then(Planted::named);
     if plan.lifelike.is_some() && !is_healed {
-        return BulkOptions { planted, ..BulkOptions::default() };
+        return BulkOptions {
+            trusts_placements: plan.placements,
+            planted,
+            ..BulkOptions::default()
+        };
     }
     BulkOptions {
         piece_bytes: large.piece_bytes,
@@ -219,6 +225,14 @@ fn options(
         hand_over_ms: 2_000,
         scrub_bytes_per_s: 1 << 20,
         scrub_every_ms: rounds(1_000),
+        trusts_placements: plan.placements,
+        // Before healing, the slow pass would hide what comparisons and notices miss.
+        slow_pass_ms: if is_healed {
+            rounds(SLOW_PASS_VISITS * HEALED_ROUND_MS / 4)
+        } else {
+            NEVER_MS
+        },
+        listed_placements: [1, LISTED_PLACEMENTS][(plan.seed / 2 % 2) as usize],
         planted,
     }
 }
@@ -242,12 +256,13 @@ impl World {
         };
         let worker = || FragmentWorker::new(Arc::clone(&files), kept);
         Ok(Some(Box::new(BulkProcess {
-            machine: Bulk::new(
+            machine: Bulk::open(
                 node.id,
                 options(&self.plan, large, (self.is_maintaining, self.healed)),
                 seed,
                 Arc::clone(&view),
                 held,
+                node.placements.values().cloned(),
             )
             .with_new_disk(self.fragments.has_new_disk(number)),
             workers: [worker(), worker()],
@@ -379,8 +394,13 @@ impl World {
         let is_heard = bulk.up.contains(from) && !bulk.view.epoch.gone.contains(from);
         if is_heard && bulk.requested.insert(*from, *task) != Some(*task) {
             bulk.jobs.values().for_each(|job| forget_visited(&mut held, job));
-            bulk.unvisited = held;
+            // A comparison takes the place of their visits. The checks of readiness and status cover its result.
+            let settled = BTreeSet::from_iter(bulk.machine.settled_uploads().map(|it| it.0));
+            bulk.unvisited = &held - &settled;
             bulk.unsealed.values_mut().for_each(|is_requested| *is_requested = true);
+            if !settled.is_empty() {
+                self.reached.mark(Rare::CheckSkippedSettled);
+            }
         }
     }
 
@@ -483,6 +503,11 @@ impl World {
                 self.send_fragment(number, to, &frame);
             }
             BulkEffect::Disk { job, what } => self.begin_fragment_job(number, job, what),
+            // One save in four is lost.
+            BulkEffect::SavePlacements { .. } if self.schedule.now_ns().is_multiple_of(4) => {}
+            BulkEffect::SavePlacements { slice, bytes } => {
+                self.nodes[usize::from(number)].placements.insert(slice, bytes);
+            }
         }
         true
     }
@@ -491,6 +516,9 @@ impl World {
     fn check_bulk_frame(&mut self, number: u16, frame: &BulkFrame) {
         if let BulkMessage::Confirm { upload, part, holders } = &frame.message {
             self.check_confirmation(number, (upload.upload.0, part.0), holders);
+        }
+        if matches!(&frame.message, BulkMessage::Differing { uploads } if !uploads.is_empty()) {
+            self.reached.mark(Rare::PlacementsDiffered);
         }
         if matches!(frame.message, BulkMessage::Check { .. }) {
             self.bulk(number).into_iter().for_each(|bulk| bulk.checks.extend([frame.task]));

@@ -10,6 +10,7 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
+use bytes::Bytes;
 use kvorum_node::bulk::BulkInput;
 use kvorum_node::engine::{
     ClientId, Effect, Engine, EngineOptions, Input, Now, PaceOptions, Shrink,
@@ -195,6 +196,8 @@ pub(crate) struct Node {
     pub(crate) actors: Vec<Option<u64>>,
     pub(crate) latency: [Stream; 4],
     pub(crate) fragment_latency: Stream,
+    /// Its saved placements by slice. They outlast a wipe, because a node must cope with saves of any age.
+    pub(crate) placements: BTreeMap<u16, Bytes>,
 }
 
 impl Node {
@@ -227,6 +230,7 @@ impl Node {
             disturbed_ns: 0,
             actors: vec![None; plan.topology.keys.into()],
             latency: [latency(0), latency(1), latency(2), latency(3)],
+            placements: BTreeMap::new(),
             fragment_latency: Stream::new(plan.seed, Purpose::FragmentLatency, number.into()),
         }
     }
@@ -653,6 +657,12 @@ impl World {
         self.check_event(number, &event);
         if let Some(asked) = event.token().and_then(|token| token.0.checked_sub(OWN_TOKENS)) {
             self.receive_own(number, asked, &event);
+            return true;
+        }
+        if let StoreEvent::LargeValueReplaced { key, upload, partitions } = event {
+            if self.plan.placements {
+                self.give_bulk_input(number, BulkInput::Replaced { key, upload, partitions });
+            }
             return true;
         }
         if matches!(event, StoreEvent::Rebuilding { .. }) {
