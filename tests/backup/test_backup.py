@@ -543,6 +543,7 @@ def test_a_bucket_with_only_delete_markers_counts_as_emptied(cluster, options):
     site.kv("backup", "create", "repo")
     site.kv("backup", "create", "repo", *options)
     site.kv("delete", "--prefix", "doc/", "--yes", "-b", "docs")
+    site.kv("put", "doc/1", "written again", "-b", "docs")
     assert b"19 of the 19 keys" in site.run(KV, "backup", "create", "repo", *options, exits=5).stderr
 
 

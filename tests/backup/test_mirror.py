@@ -857,10 +857,11 @@ def test_a_source_with_only_delete_markers_counts_as_emptied(cluster):
     east.kv("delete", "--prefix", "doc/1", "--yes", "-b", "docs")
     east.kv(*mirror)
     east.kv("delete", "--prefix", "doc/", "--yes", "-b", "docs")
+    east.kv("put", "doc/1", "written again", "-b", "docs")
     assert b"19 of the 19 keys" in east.run(KV, *mirror, exits=5).stderr
-    assert len(west.values("-b", "docs")) == 19
+    assert len(west.values("-b", "docs")) == 20
     east.kv(*mirror, "--overwrite")
-    assert west.values("-b", "docs") == {}
+    assert list(west.values("-b", "docs")) == ["doc/1"]
 
 
 def purge(site, bucket, prefix):

@@ -310,15 +310,31 @@ struct PreviousValues {
     deleted: u64,
     /// Those that the listing of an incremental backup could not tell from delete markers, and that the cluster still has.
     unchanged_and_empty: u64,
+    /// The keys that had only delete markers, and now have a value. They are new, although both backups have them.
+    rewritten: u64,
 }
 
-/// Counts the keys that still have these digests. One that cannot be read does not count, so that the guard errs towards refusing.
-async fn count_unchanged(client: &Client, bucket: &BucketName, saved: Vec<(Key, u128)>) -> u64 {
-    let (keys, digests): (Vec<Key>, Vec<u128>) = saved.into_iter().unzip();
-    let states = client.bucket_named(bucket.clone()).states(&keys, true).await;
-    let pairs = states.into_iter().zip(digests);
-    pairs.filter(|(state, digest)| state.as_ref().is_ok_and(|it| it.digest == *digest)).count()
-        as u64
+impl PreviousValues {
+    /// Reads keys of the previous backup from the cluster, and empties both lists. A key that cannot be read does not count.
+    async fn compare(&mut self, bucket: &kvorum_client::Bucket, unclear: &mut UnclearKeys) {
+        let (keys, digests): (Vec<Key>, Vec<u128>) = unclear.empty.drain(..).unzip();
+        for (state, digest) in bucket.states(&keys, true).await.into_iter().zip(digests) {
+            self.unchanged_and_empty += u64::from(state.is_ok_and(|it| it.digest == digest));
+        }
+        let keys = std::mem::take(&mut unclear.markers);
+        for state in bucket.states(&keys, true).await.into_iter().flatten() {
+            self.rewritten += u64::from(has_value(&state.versions));
+        }
+    }
+}
+
+/// Keys of the previous backup that this one's listing may have miscounted.
+#[derive(Default)]
+struct UnclearKeys {
+    /// They had only empty values, and these digests.
+    empty: Vec<(Key, u128)>,
+    /// They had only delete markers.
+    markers: Vec<Key>,
 }
 
 /// Refuses another cluster of the same name, and a token that hides buckets. Their backup would become the default for a restore.
@@ -547,7 +563,7 @@ impl Backup {
             before = values.unexpired;
             // `keep` adds no versions beneath a delete marker that the cluster has.
             has_deleted_keys = values.deleted > 0 && self.marker_keys > self.unchanged_marker_keys;
-            surviving += values.unchanged_and_empty;
+            surviving = surviving.saturating_sub(values.rewritten) + values.unchanged_and_empty;
         }
         let missing = before.saturating_sub(surviving);
         // A queue replaces all its keys too, but has about as many new ones.
@@ -581,28 +597,28 @@ impl Backup {
     async fn count_values(&self, previous: &Manifest, client: &Client) -> Outcome<PreviousValues> {
         let mut values = PreviousValues::default();
         for SavedBucket { bucket, .. } in &previous.buckets {
+            let in_cluster = client.bucket_named(bucket.name.clone());
             let mut cursor = self.chain.cursor(&bucket.name, &Bytes::new());
-            let mut empty = Vec::new();
+            let mut unclear = UnclearKeys::default();
             while let Some(key) = cursor.peek().await? {
                 let (digest, mut entry) = cursor.take_entry(key).await?;
                 drop_expired(&mut entry.versions, client.time_ms());
-                if !has_value(&entry.versions) {
-                    continue;
+                if has_value(&entry.versions) {
+                    values.unexpired += 1;
+                    values.deleted += u64::from(entry.versions[0].is_marker);
+                    let bytes = entry.versions.iter().map(|it| it.value.size()).sum();
+                    // A full backup has read every key.
+                    if !self.is_full && may_be_only_markers(bucket, bytes) {
+                        unclear.empty.push((entry.key, digest));
+                    }
+                } else if !entry.versions.is_empty() {
+                    unclear.markers.push(entry.key);
                 }
-                values.unexpired += 1;
-                values.deleted += u64::from(entry.versions[0].is_marker);
-                let bytes = entry.versions.iter().map(|it| it.value.size()).sum();
-                // A full backup has read every key.
-                if !self.is_full && may_be_only_markers(bucket, bytes) {
-                    empty.push((entry.key, digest));
-                }
-                if empty.len() == BATCH_KEYS {
-                    let batch = std::mem::take(&mut empty);
-                    values.unchanged_and_empty +=
-                        count_unchanged(client, &bucket.name, batch).await;
+                if unclear.empty.len() + unclear.markers.len() == BATCH_KEYS {
+                    values.compare(&in_cluster, &mut unclear).await;
                 }
             }
-            values.unchanged_and_empty += count_unchanged(client, &bucket.name, empty).await;
+            values.compare(&in_cluster, &mut unclear).await;
         }
         Ok(values)
     }

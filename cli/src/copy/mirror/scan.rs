@@ -197,7 +197,11 @@ impl BucketMirror {
                 let pair =
                     saved.next_if(|(saved, digests)| *saved == key && digests.map(Some) == listed);
                 match target {
-                    Some(_) if pair.is_none() && !self.shows_value(&source) => {
+                    // The copy may change what the target has, so it is read first.
+                    Some(target)
+                        if pair.is_none()
+                            && !(self.shows_value(&source) && self.shows_value(&target)) =>
+                    {
                         doubted.push(key.clone());
                     }
                     Some(target) => found.add_shared(key.clone(), self.shows_value(&target))?,
