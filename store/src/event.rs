@@ -198,7 +198,7 @@ pub enum StoreEvent {
         /// The hint's target owners.
         targets: Vec<NodeId>,
     },
-    /// A write has replaced or deleted a large value in an owned record. It is not durable yet, so this only says where to look for garbage.
+    /// A write has replaced, deleted or removed a large value in an owned record. It is not durable yet, so this only says where to look for garbage.
     LargeValueReplaced {
         /// The hash of the value's key.
         key: KeyHash,

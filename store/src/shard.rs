@@ -308,7 +308,11 @@ impl Shard {
             StoreRequest::Read { token, key } => self.read(token, slot, key),
             StoreRequest::Digest { token, key } => self.digest(token, slot, key),
             StoreRequest::Inspect { token, key } => self.inspect(token, slot, &key, true),
-            StoreRequest::Remove { token, key } => self.remove(Some(token), slot, &key),
+            StoreRequest::Remove { token, key } => {
+                // The records of a deleted bucket may still have expired values.
+                self.report_replaced_large_values(slot, None);
+                self.remove(Some(token), slot, &key);
+            }
             StoreRequest::Collect { token, key, what } => {
                 self.collect_garbage(token, slot, &key, &what)
             }

@@ -226,6 +226,9 @@ impl Holder {
         if Planted::NoticeRemoves.is_armed(self.planted) {
             self.drop_fragments(upload, |_| true);
         }
+        self.keep_in_check(upload);
+        // Without its placement, the upload stays due over a restart, even if its visit is postponed.
+        self.held.end_survey(upload, None);
         self.held.make_urgent(upload);
     }
 

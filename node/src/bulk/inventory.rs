@@ -460,12 +460,12 @@ impl Inventory {
         settled.map(|entries| entries[0].upload())
     }
 
-    /// The uploads with a placement that lack a file. `files` is sorted.
+    /// The uploads that lack a file. `files` is sorted.
     pub(crate) fn lacking_files(&self, files: &[FragmentName]) -> Vec<UploadName> {
         let mut files = files.iter().peekable();
         let mut lacking = Vec::new();
         let entries = self.slices.values().flat_map(|slice| &slice.entries);
-        for name in entries.filter(|it| it.status.placement.is_some()).flat_map(Entry::names) {
+        for name in entries.flat_map(Entry::names) {
             while files.next_if(|file| **file < name).is_some() {}
             if files.peek() != Some(&&name) {
                 lacking.push(UploadName::of(&name));

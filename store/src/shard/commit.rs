@@ -141,7 +141,7 @@ impl Shard {
                     true => self.hints.note(record, self.now.mono_ns),
                     false => {
                         self.note_tombstone(record);
-                        self.report_replaced_large_values(slot, record);
+                        self.report_replaced_large_values(slot, Some(record));
                     }
                 }
                 Body::Record(record.clone())
@@ -176,17 +176,22 @@ impl Shard {
         slot
     }
 
-    /// Call this before `record` replaces the one in the slot. A write that replaces a large value always reads the old record, because
-    /// only a version of the same actor is overwritten unread.
-    fn report_replaced_large_values(&mut self, slot: Option<Slot>, record: &Record) {
-        let Some(before) = self.table.record(slot) else { return };
-        let remaining = record.set.versions();
+    /// Call this before the record in a slot is replaced by `next`, or removed. A write that replaces a large value always reads the old
+    /// record, because only a version of the same actor is overwritten unread.
+    pub(super) fn report_replaced_large_values(
+        &mut self,
+        slot: Option<Slot>,
+        next: Option<&Record>,
+    ) {
+        let before = self.table.record(slot).filter(|record| record.key.space == Space::Owned);
+        let Some(before) = before else { return };
+        let remaining = next.map_or(&[][..], |next| next.set.versions());
         for (dot, version) in before.set.versions() {
             if let Some(manifest) = version.manifest()
                 && remaining.binary_search_by_key(dot, |(dot, _)| *dot).is_err()
             {
                 self.events.push_back(StoreEvent::LargeValueReplaced {
-                    key: record.key.key_hash(),
+                    key: before.key.key_hash(),
                     upload: dot.actor,
                     partitions: manifest.parts.iter().map(|part| part.partition).collect(),
                 });

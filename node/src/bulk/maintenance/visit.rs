@@ -152,6 +152,10 @@ impl VisitUpload {
                 turn.notify(node, BulkMessage::Doubt { upload, key: None });
             }
         }
+        if self.key.is_none() {
+            // A saved placement would hide the read errors from the next start.
+            turn.holder.inventory_mut().end_survey(upload, None);
+        }
         let holds = turn.holder.holds(upload);
         let unsettled = turn.holder.unsettled_mut();
         unsettled.update(upload, |entry| entry.has_unreported_loss = false);

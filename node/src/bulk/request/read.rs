@@ -180,6 +180,15 @@ impl ReadRange {
         self.read(turn)
     }
 
+    /// Reads from the preferred holders that have replied. Their answers are not cached, because they are incomplete.
+    fn read_found(&mut self, turn: &mut Turn<'_>) -> Progress {
+        let Phase::Finding(places) = &mut self.phase else { return Progress::Waiting };
+        turn.give_up();
+        self.is_narrow = false;
+        self.phase = Phase::Reading(Arc::new(std::mem::take(places)));
+        self.read(turn)
+    }
+
     /// Requests the missing cells, or replies if none is missing.
     fn read(&mut self, turn: &mut Turn<'_>) -> Progress {
         let Phase::Reading(places) = &self.phase else { return Progress::Waiting };
@@ -468,6 +477,7 @@ impl Task for ReadRange {
         }
         *turn.alarm_ns = turn.now.after_ms(turn.options.patience_ms).min(self.deadline_ns);
         match self.phase {
+            Phase::Finding(_) if self.is_narrow && self.knows_enough() => self.read_found(turn),
             _ if self.is_narrow => self.lack(turn),
             // Keep waiting for slow members only if they may be needed.
             Phase::Finding(_) if self.is_patient || !self.knows_enough() => Progress::Waiting,

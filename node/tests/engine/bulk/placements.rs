@@ -243,3 +243,29 @@ fn a_read_asks_only_the_preferred_holders_and_a_holder_asks_nobody() {
     let read: Bytes = nodes.range(first_holder, &part, 0, 10).unwrap();
     assert_eq!(read, value(PIECE)[..10]);
 }
+
+#[test]
+fn a_restart_does_not_hide_a_fragment_that_was_found_unreadable() {
+    let mut nodes = Nodes::new(6);
+    store_values(&mut nodes, 1);
+    nodes.pass(2 * MINUTES, None);
+    assert_eq!(nodes.settled(), 6);
+    nodes.nodes[2].files.set_unreadable(true);
+    nodes.pass(2 * MINUTES, None);
+    nodes.kill(2);
+    nodes.nodes[2].files.set_unreadable(false);
+    nodes.start(2);
+    assert_eq!(nodes.nodes[2].machine.settled_uploads().count(), 0);
+}
+
+#[test]
+fn a_silent_preferred_holder_delays_a_read_only_once() {
+    let mut nodes = nodes_of(12);
+    let part = nodes.store(0, &value(PIECE)).unwrap();
+    let lying = nodes.lying(&part);
+    nodes.nodes[lying.iter().position(|held| held.contains(&5)).unwrap()].is_silent = true;
+    let reader = lying.iter().position(|held| held.is_empty()).unwrap();
+    let until_ns = nodes.now.after_ms(nodes.options.patience_ms);
+    assert_eq!(nodes.range(reader, &part, 0, PIECE).unwrap(), value(PIECE));
+    assert!(nodes.now.mono_ns <= until_ns);
+}
