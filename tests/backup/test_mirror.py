@@ -888,6 +888,17 @@ def test_the_guard_counts_empty_values_and_no_delete_markers(cluster):
     assert len(west.values("-b", "docs")) == 20
 
 
+def test_locks_do_not_make_the_deletes_of_all_other_keys_a_minority(cluster):
+    east, west = cluster(1), cluster(1)
+    mirror = "mirror", *west.as_target(), "--once"
+    east.load("default", [f"doc/{number}" for number in range(10)])
+    for number in range(11):
+        east.kv("put", f"lock/{number}", "held", "--ttl", "5m")
+    east.kv(*mirror)
+    east.kv("delete", "--prefix", "doc/", "--yes")
+    assert b"10 of the 10 keys" in east.run(KV, *mirror, exits=5).stderr
+
+
 def test_a_few_keys_are_guarded_if_the_source_has_nothing_but_delete_markers(cluster):
     east, west = cluster(1), cluster(1)
     mirror = "mirror", *west.as_target(), "--once"

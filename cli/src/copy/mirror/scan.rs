@@ -41,28 +41,19 @@ const SKIPPED_KEYS: usize = 10_000;
 struct TargetKeys {
     /// Those that may have a value only in the target.
     extra: KeyFile,
-    /// The number of the others that certainly have a value.
-    values: usize,
-    /// The rest.
-    unclear: KeyFile,
+    /// Those that the source has too, without the ones that had no value in the target before the scan copied them.
+    shared: KeyFile,
 }
 
 impl TargetKeys {
-    /// Counts a key that the source has too. `shows_value` is about the target's.
-    fn add_shared(&mut self, key: Key, shows_value: bool) -> io::Result<()> {
-        if !shows_value {
-            return self.unclear.push(key);
-        }
-        self.values += 1;
-        Ok(())
-    }
-
     /// Sorts in the keys of a finished batch, and saves its pairs.
     fn add_batch(&mut self, batch: CopiedBatch, pairs: &mut BufWriter<File>) -> io::Result<()> {
         for key in batch.emptied {
             self.extra.push(key)?;
         }
-        self.values += batch.values;
+        for key in batch.shared {
+            self.shared.push(key)?;
+        }
         batch.pairs.iter().try_for_each(|pair| write_pair(pairs, pair))
     }
 }
@@ -71,9 +62,9 @@ impl TargetKeys {
 #[derive(Default)]
 struct CopiedBatch {
     pairs: Vec<Pair>,
-    /// Of the keys that had to be read first: those that have a value only in the target, and the number with one in both clusters.
+    /// Of the keys that had to be read first: those that have a value only in the target, and those with one in both clusters.
     emptied: Vec<Key>,
-    values: usize,
+    shared: Vec<Key>,
 }
 
 /// How many of the target's keys a scan would delete.
@@ -109,9 +100,9 @@ impl BucketMirror {
         let mut found = self.compare(follows_loss).await.map_err(unwritable)?;
         let refusal = self.pairs.with_extension("refused");
         let earlier = read_state(&refusal)?.and_then(|it| String::from_utf8(it).ok()?.parse().ok());
-        let at_worst = Deletes { keys: found.extra.len(), of: found.extra.len() + found.values };
+        let at_worst = Deletes { keys: found.extra.len(), of: found.extra.len() };
         let is_guarded = !self.overwrite && !self.only_compares;
-        if is_guarded && self.are_too_many(at_worst.of_at_most(earlier)).await {
+        if is_guarded && self.are_too_many(at_worst).await {
             let deletes = self.count_deletes(&mut found).await.map_err(unwritable)?;
             let deletes = deletes.of_at_most(earlier);
             if self.are_too_many(deletes).await {
@@ -175,7 +166,7 @@ impl BucketMirror {
         let mut saved = pairs.take_while(|_| !follows_loss).peekable();
         let mut out = BufWriter::new(create_state(&new)?);
         let key_file = || KeyFile::in_directory(&new.with_file_name("."));
-        let mut found = TargetKeys { extra: key_file()?, values: 0, unclear: key_file()? };
+        let mut found = TargetKeys { extra: key_file()?, shared: key_file()? };
         let mut ours = self.source.scan();
         let mut theirs = self.copier.target.range.scan();
         let mut copies = InFlight::new();
@@ -204,7 +195,7 @@ impl BucketMirror {
                     {
                         doubted.push(key.clone());
                     }
-                    Some(target) => found.add_shared(key.clone(), self.shows_value(&target))?,
+                    Some(_) => found.shared.push(key.clone())?,
                     None => {}
                 }
                 match pair {
@@ -255,7 +246,7 @@ impl BucketMirror {
             let may_be_in_target = theirs.map_or(true, |it| has_value(&it.versions));
             match (is_in_source, may_be_in_target) {
                 (false, true) => batch.emptied.push(key),
-                (true, true) => batch.values += 1,
+                (true, true) => batch.shared.push(key),
                 (_, false) => {}
             }
         }
@@ -310,11 +301,7 @@ impl BucketMirror {
             sleep(RETRY_PAUSE).await;
         }
         let target = &self.copier.target.range;
-        let mut deletes = Deletes { keys: 0, of: found.values };
-        for keys in found.unclear.batches()? {
-            let states = target.read(&keys?).await.into_iter().flatten();
-            deletes.of += states.filter(|it| has_value(&it.versions)).count();
-        }
+        let mut deletes = Deletes { keys: 0, of: 0 };
         for keys in found.extra.batches()? {
             let keys = keys?;
             let (ours, theirs) = join(self.source.read(&keys), target.read(&keys)).await;
@@ -327,6 +314,17 @@ impl BucketMirror {
                     _ => (deletes.keys, deletes.of) = (deletes.keys + 1, deletes.of + 1),
                 }
             }
+        }
+        for keys in found.shared.batches()? {
+            // Once the deletes are no majority, the exact total does not matter.
+            if deletes.of >= 2 * deletes.keys {
+                break;
+            }
+            let now_ms = target.client.time_ms();
+            let states = target.read(&keys?).await.into_iter().flatten();
+            let lasting =
+                states.filter(|it| has_value(&it.versions) && !expires_soon(&it.versions, now_ms));
+            deletes.of += lasting.count();
         }
         Ok(deletes)
     }
