@@ -17,6 +17,7 @@ mod choice;
 mod create;
 mod credentials;
 mod location;
+mod loss_check;
 mod maintain;
 mod proxy_pages;
 mod prune;

@@ -177,6 +177,21 @@ fn incomplete(cause: &Failure) -> Failure {
     Failure::new(ExitCode::Unknown, format!("The copy is incomplete: {cause}"))
 }
 
+/// Waits until there is no obstacle. Returns the one that remains after `patience`.
+async fn lasting<F: Future<Output = Option<String>>>(
+    patience: Duration,
+    find_obstacle: impl Fn() -> F,
+) -> Option<String> {
+    let began = Instant::now();
+    loop {
+        let obstacle = find_obstacle().await?;
+        if began.elapsed() >= patience {
+            return Some(obstacle);
+        }
+        sleep(CHECK_EVERY).await;
+    }
+}
+
 /// Waits for a further signal. `timeout` signals a process and then its group, which counts as one.
 async fn second_signal(signals: &mut Signals) {
     let _ = timeout(REPEATED_SIGNAL_WITHIN, signals.first()).await;
@@ -290,28 +305,21 @@ impl Mirror<'_> {
 
     /// Waits until a scan can find the writes that are only in hints or on one owner. After a failure, the others are still worth copying.
     async fn await_handoff(&self, patience: Duration) -> Outcome<()> {
-        let began = Instant::now();
-        while let Some(obstacle) = self.obstacle(Purpose::Scan).await {
-            if began.elapsed() >= patience {
-                let message = format!("The copy may be incomplete: {obstacle}.");
-                return Err(Failure::new(ExitCode::Unknown, message)
-                    .advise("Run kv hints drain against that cluster, and wait until kv status is healthy. Then run the mirror again."));
-            }
-            sleep(CHECK_EVERY).await;
-        }
-        Ok(())
+        let Some(obstacle) = lasting(patience, || self.obstacle(Purpose::Scan)).await else {
+            return Ok(());
+        };
+        let message = format!("The copy may be incomplete: {obstacle}.");
+        Err(Failure::new(ExitCode::Unknown, message)
+            .advise("Run kv hints drain against that cluster, and wait until kv status is healthy. Then run the mirror again."))
     }
 
     /// A node that catches up reports the deletes that it had missed as new ones. They would be copied before a scan could count them.
     async fn await_stale_nodes(&self, patience: Duration) {
-        let began = Instant::now();
-        while let Some(obstacle) = self.nodes.source_obstacle(Purpose::Scan).await {
-            if began.elapsed() >= patience {
-                return self.status.remarks.warn(&format!(
-                    "{obstacle}. The mirror starts anyway, but may not notice if a bucket was emptied since its last run."
-                ));
-            }
-            sleep(CHECK_EVERY).await;
+        let obstacle = lasting(patience, || self.nodes.source_obstacle(Purpose::Scan)).await;
+        if let Some(obstacle) = obstacle {
+            self.status.remarks.warn(&format!(
+                "{obstacle}. The mirror starts anyway, but may not notice if a bucket was emptied since its last run."
+            ));
         }
     }
 

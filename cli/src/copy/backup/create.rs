@@ -13,7 +13,7 @@ use clap::Args;
 use kvorum_client::{Client, pinned_names};
 use kvorum_protocol::codec::{Wire, Writer, encode};
 use kvorum_protocol::message::{Bucket, KeyVersions};
-use kvorum_protocol::{BucketName, ContentHash, ErrorClass, Key, Versioning};
+use kvorum_protocol::{BucketName, ContentHash, ErrorClass, Versioning};
 
 use crate::connect::find_and_connect;
 use crate::connect::reports::{nodes_with_unseen_writes, statuses};
@@ -21,15 +21,14 @@ use crate::copy::backup::chain::{
     Chain, Chunk, Counts, Cursor, FORMAT, File, Manifest, SavedBucket, Scope, hex, parts_of,
 };
 use crate::copy::backup::location::Location;
+use crate::copy::backup::loss_check::{LossCheck, Survivors};
 use crate::copy::backup::repository::Repository;
 use crate::copy::backup::source::{Read, Reuse, Source, Stored};
-use crate::copy::disks::{Copies, Disks, Loss};
+use crate::copy::disks::Disks;
 use crate::copy::planted::Planted;
-use crate::copy::scan::{
-    ABSENT, BATCH_KEYS, Batch, KeyRange, has_value, lower, may_be_only_markers, retry,
-};
-use crate::copy::write::target::{drop_expired, needs_versioning};
-use crate::copy::{GUARDED_DELETES, buckets, export, is_same_cluster, members};
+use crate::copy::scan::{ABSENT, Batch, KeyRange, lower, retry};
+use crate::copy::write::target::needs_versioning;
+use crate::copy::{buckets, export, is_same_cluster, members};
 use crate::keys::in_flight::InFlight;
 use crate::keys::transfer::deadline;
 use crate::terminal::args::ConnectionArguments;
@@ -119,20 +118,21 @@ pub(super) async fn run(options: &CreateArguments, output: Output) -> Outcome<()
     let mut backup = Backup::new(chain, number, is_shortened, options, output);
     let saving = async {
         let saved = backup.save_all(&client, buckets, &scope.prefix, options).await?;
-        if let Some(previous) = &last_readable {
-            backup.check_loss(&client, previous, options).await?;
-        }
+        let follows_loss = match &last_readable {
+            Some(previous) => backup.loss_check(&client, options).run(previous).await?,
+            None => false,
+        };
         repository.check_written(number).await?;
-        Ok(saved)
+        Ok((saved, follows_loss))
     };
-    let saved = match unless_overtaken(&repository, number, saving.await).await {
+    let (saved, follows_loss) = match unless_overtaken(&repository, number, saving.await).await {
         Ok(saved) => saved,
         Err(failure) => {
             backup.remove_files().await;
             return Err(failure);
         }
     };
-    let Backup { chain, is_full, follows_loss, counts, progress, worst, .. } = backup;
+    let Backup { chain, is_full, counts, progress, worst, .. } = backup;
     let base = if is_full { None } else { chain.manifests.first() };
     let manifest = Manifest {
         format: FORMAT,
@@ -302,41 +302,6 @@ async fn unless_overtaken<T>(
     result
 }
 
-/// The keys of the previous backup that have more than delete markers.
-#[derive(Default)]
-struct PreviousValues {
-    unexpired: u64,
-    /// Those whose newest version is a delete marker.
-    deleted: u64,
-    /// Those that the listing of an incremental backup could not tell from delete markers, and that the cluster still has.
-    unchanged_and_empty: u64,
-    /// The keys that had only delete markers, and now have a value. They are new, although both backups have them.
-    rewritten: u64,
-}
-
-impl PreviousValues {
-    /// Reads keys of the previous backup from the cluster, and empties both lists. A key that cannot be read does not count.
-    async fn compare(&mut self, bucket: &kvorum_client::Bucket, unclear: &mut UnclearKeys) {
-        let (keys, digests): (Vec<Key>, Vec<u128>) = unclear.empty.drain(..).unzip();
-        for (state, digest) in bucket.states(&keys, true).await.into_iter().zip(digests) {
-            self.unchanged_and_empty += u64::from(state.is_ok_and(|it| it.digest == digest));
-        }
-        let keys = std::mem::take(&mut unclear.markers);
-        for state in bucket.states(&keys, true).await.into_iter().flatten() {
-            self.rewritten += u64::from(has_value(&state.versions));
-        }
-    }
-}
-
-/// Keys of the previous backup that this one's listing may have miscounted.
-#[derive(Default)]
-struct UnclearKeys {
-    /// They had only empty values, and these digests.
-    empty: Vec<(Key, u128)>,
-    /// They had only delete markers.
-    markers: Vec<Key>,
-}
-
 /// Refuses another cluster of the same name, and a token that hides buckets. Their backup would become the default for a restore.
 async fn check_source(
     client: &Client,
@@ -394,18 +359,11 @@ struct Backup {
     number: u64,
     is_full: bool,
     reuse: Reuse,
-    /// See [`Manifest::follows_loss`].
-    follows_loss: bool,
     /// This attempt's folder, so that overlapping runs do not overwrite each other's files.
     folder: String,
     files: u64,
     counts: Counts,
-    /// The keys that have only delete markers, or that are unchanged and may have only those.
-    marker_keys: u64,
-    /// Those of them that the previous backup has in the same state.
-    unchanged_marker_keys: u64,
-    /// The other keys that the previous backup has too, without those that were written again with a time to live, such as locks.
-    surviving_keys: u64,
+    survivors: Survivors,
     /// The exit code for the keys that were left out.
     worst: Option<ExitCode>,
     progress: KeyProgress,
@@ -447,12 +405,9 @@ impl Backup {
             chain,
             number,
             folder: format!("{number}/{:016x}", rand::random::<u64>()),
-            follows_loss: false,
             files: 0,
             counts: Counts::default(),
-            marker_keys: 0,
-            unchanged_marker_keys: 0,
-            surviving_keys: 0,
+            survivors: Survivors::default(),
             worst: None,
             progress: KeyProgress::begin(output, &format!("Backup {number}"), keys),
             output,
@@ -471,8 +426,7 @@ impl Backup {
         // A name with its generation never reaches a later bucket of that name.
         for (pinned, bucket) in pinned_names(&buckets).into_iter().zip(buckets) {
             let name = bucket.name.clone();
-            let before = (self.counts, self.surviving_keys, self.worst);
-            let markers_before = (self.marker_keys, self.unchanged_marker_keys);
+            let before = (self.counts, self.survivors, self.worst);
             let patience = deadline(&options.connection);
             let range = KeyRange {
                 client: client.clone(),
@@ -486,8 +440,7 @@ impl Backup {
                     if pinned_names(&export::listed(client).await?).contains(&pinned) {
                         return Err(failure);
                     }
-                    (self.counts, self.surviving_keys, self.worst) = before;
-                    (self.marker_keys, self.unchanged_marker_keys) = markers_before;
+                    (self.counts, self.survivors, self.worst) = before;
                     self.output.warn(&format!(
                         "bucket {name} was deleted during the backup, which does not contain it."
                     ));
@@ -498,129 +451,17 @@ impl Backup {
         Ok(saved)
     }
 
-    /// Records whether the cluster may have lost writes since the `previous` backup, even if this one reuses nothing of it.
-    async fn check_loss(
-        &mut self,
-        client: &Client,
-        previous: &Manifest,
-        options: &CreateArguments,
-    ) -> Outcome<()> {
-        let is_new_cluster = options.no_reuse && !is_same_cluster(client, &previous.members).await;
-        if is_new_cluster {
-            self.note_new_cluster(previous);
-            return Ok(());
+    fn loss_check<'a>(&'a self, client: &'a Client, options: &CreateArguments) -> LossCheck<'a> {
+        LossCheck {
+            client,
+            chain: &self.chain,
+            is_full: self.is_full,
+            keys: self.counts.keys,
+            survivors: self.survivors,
+            allows_new_cluster: options.no_reuse,
+            timeout: options.connection.timeout,
+            output: self.output,
         }
-        let number = previous.number;
-        let disks = Disks::of(client, &statuses(client, options.connection.timeout).await);
-        let copies = previous.buckets.iter().map(|it| Copies::of(client, &it.bucket.settings));
-        let losses = Vec::from_iter(copies.map(|it| disks.loss_since(&previous.disks, it)));
-        let may_be_lost = losses.contains(&Loss::Possible);
-        self.check_missing_keys(client, may_be_lost).await?;
-        if may_be_lost {
-            self.follows_loss = true;
-            self.output.warn(&format!(
-                "enough disks or nodes have changed since backup {number} to lose writes, so this backup may have older values than that one. \
-                 Do not prune backup {number} before you have checked the data. kv backup prune keeps it until you give --accept-loss."
-            ));
-        } else if losses.contains(&Loss::Unknown) {
-            // The next backup compares the disks with this one's, so it could not find the loss either.
-            self.follows_loss = true;
-            self.output.warn(&format!(
-                "if the nodes that do not answer have new disks, the cluster may have lost writes since backup {number}. \
-                 kv backup prune keeps that backup until you give --accept-loss."
-            ));
-        }
-        Ok(())
-    }
-
-    /// Records a possible loss. A restore gives every value a new digest, so the keys of the `previous` backup cannot be compared.
-    fn note_new_cluster(&mut self, previous: &Manifest) {
-        if previous.counts.keys == 0 {
-            return;
-        }
-        self.follows_loss = true;
-        let (number, repository) = (previous.number, &self.chain.repository.name);
-        self.output.warn(&format!(
-            "backup {number} is of an earlier cluster, so kv backup prune keeps it until you give --accept-loss. Unless you have restored it, \
-             it may have the only copy of some values. kv restore {repository} --backup {number} --existing keep adds the missing keys, \
-             and --existing replace also overwrites the others."
-        ));
-    }
-
-    /// Refuses the backup of a cluster that has lost its data. It would become the default for a restore, and a prune would prefer it.
-    async fn check_missing_keys(&self, client: &Client, may_be_lost: bool) -> Outcome<()> {
-        let Some(previous) = self.chain.manifests.first() else { return Ok(()) };
-        if Planted::EmptiedClusterBackedUp.is_armed() {
-            return Ok(());
-        }
-        let mut before = previous.counts.keys.saturating_sub(self.unchanged_marker_keys);
-        let mut surviving = self.surviving_keys;
-        let mut has_deleted_keys = false;
-        let number = previous.number;
-        // This reads the whole previous backup, so it is done only where it can decide.
-        if surviving * 2 < before {
-            let values = self.count_values(previous, client).await?;
-            before = values.unexpired;
-            // `keep` adds no versions beneath a delete marker that the cluster has.
-            has_deleted_keys = values.deleted > 0 && self.marker_keys > self.unchanged_marker_keys;
-            surviving = surviving.saturating_sub(values.rewritten) + values.unchanged_and_empty;
-        }
-        let missing = before.saturating_sub(surviving);
-        // A queue replaces all its keys too, but has about as many new ones.
-        let is_emptied = surviving == 0
-            && before >= GUARDED_DELETES as u64
-            && (self.counts.keys - self.marker_keys) * 10 <= before;
-        let mut what = format!(
-            "the cluster lacks {} of the {} in backup {number}",
-            units::count(missing),
-            units::plural(before, "key")
-        );
-        if may_be_lost {
-            what += ", and enough disks or nodes have changed since then to lose writes";
-        }
-        if is_emptied || (may_be_lost && missing * 2 > before) {
-            let advice = if has_deleted_keys {
-                "If the cluster has lost them, kv restore --existing replace brings them back, with the old versions of deleted keys. It also overwrites newer values, so first check what the cluster still has."
-            } else {
-                "If the cluster has lost them, kv restore --existing keep brings them back."
-            };
-            return Err(Failure::new(ExitCode::Refused, format!("no backup was made: {what}"))
-                .advise(advice)
-                .advise("If they were deleted on purpose, continue with --full --no-reuse."));
-        }
-        if may_be_lost && missing > 0 {
-            self.output.warn(&format!("{what}. If they were not deleted, run kv restore {} --backup {number} --existing keep.", self.chain.repository.name));
-        }
-        Ok(())
-    }
-
-    async fn count_values(&self, previous: &Manifest, client: &Client) -> Outcome<PreviousValues> {
-        let mut values = PreviousValues::default();
-        for SavedBucket { bucket, .. } in &previous.buckets {
-            let in_cluster = client.bucket_named(bucket.name.clone());
-            let mut cursor = self.chain.cursor(&bucket.name, &Bytes::new());
-            let mut unclear = UnclearKeys::default();
-            while let Some(key) = cursor.peek().await? {
-                let (digest, mut entry) = cursor.take_entry(key).await?;
-                drop_expired(&mut entry.versions, client.time_ms());
-                if has_value(&entry.versions) {
-                    values.unexpired += 1;
-                    values.deleted += u64::from(entry.versions[0].is_marker);
-                    let bytes = entry.versions.iter().map(|it| it.value.size()).sum();
-                    // A full backup has read every key.
-                    if !self.is_full && may_be_only_markers(bucket, bytes) {
-                        unclear.empty.push((entry.key, digest));
-                    }
-                } else if !entry.versions.is_empty() {
-                    unclear.markers.push(entry.key);
-                }
-                if unclear.empty.len() + unclear.markers.len() == BATCH_KEYS {
-                    values.compare(&in_cluster, &mut unclear).await;
-                }
-            }
-            values.compare(&in_cluster, &mut unclear).await;
-        }
-        Ok(values)
     }
 
     /// Frees the space of a failed run, which may have filled the disk. The parts of large values stay for the next run.
@@ -687,12 +528,7 @@ impl Backup {
                 let bytes = listed.as_ref().map_or(0, |it| it.value_bytes);
                 if !self.is_full && listed.is_some_and(|it| it.digest == Some(digest)) {
                     self.counts.keys += 1;
-                    if may_be_only_markers(&earlier_bucket, bytes) {
-                        self.marker_keys += 1;
-                        self.unchanged_marker_keys += 1;
-                    } else {
-                        self.surviving_keys += 1;
-                    }
+                    self.survivors.add_unchanged(&earlier_bucket, bytes);
                     self.progress.advance();
                 } else {
                     // A copy, so that the key does not keep its page in memory.
@@ -739,14 +575,7 @@ impl Backup {
             };
             if digest != ABSENT {
                 self.counts.keys += 1;
-            }
-            let lasts = entry.versions.iter().any(|it| it.value.expires_at_ms.is_none());
-            let survives = digest != ABSENT && before != ABSENT && (lasts || digest == before);
-            if digest != ABSENT && !has_value(&entry.versions) {
-                self.marker_keys += 1;
-                self.unchanged_marker_keys += u64::from(digest == before);
-            } else if survives {
-                self.surviving_keys += 1;
+                self.survivors.add_read(&entry, digest, before);
             }
             self.progress.advance();
             let saved = if self.is_full { ABSENT } else { before };

@@ -9,7 +9,7 @@ use async_trait::async_trait;
 use object_store::aws::{AwsCredential, AwsCredentialProvider};
 use object_store::{CredentialProvider, Error};
 
-use crate::copy::backup::store_error::{causes, root_cause, status_of};
+use crate::copy::backup::store_error::{causes, element_text, root_cause, status_of};
 
 /// The `store` of an error that comes from the source of the credentials.
 const SOURCE: &str = "credentials";
@@ -32,7 +32,7 @@ pub(super) fn check_token_file(file: &str) -> Result<(), UnusableToken> {
 #[derive(Debug)]
 pub(super) struct CheckedCredentials {
     pub(super) source: AwsCredentialProvider,
-    /// The source reads this file again for each renewal.
+    /// The source reads this file again for each renewal. It does not say when one is due, so the file is checked before every request.
     pub(super) token_file: Option<String>,
 }
 
@@ -75,9 +75,8 @@ pub(super) fn is_of_credentials(error: &Error) -> bool {
 pub(super) fn cause_without_secrets(error: &Error) -> String {
     let text = error.to_string();
     if let Some(status) = status_of(error) {
-        let code = text.split_once("<Code>").and_then(|(_, rest)| rest.split_once('<'));
         let is_word = |code: &&str| code.bytes().all(|byte| byte.is_ascii_alphabetic());
-        let code = code.map(|(code, _)| code).filter(is_word).unwrap_or_default();
+        let code = element_text(&text, "Code").filter(is_word).unwrap_or_default();
         return format!("the service has answered with status {status} {code}");
     }
     if causes(error).any(|cause| cause.is::<serde_json::Error>()) {

@@ -33,8 +33,8 @@ use tokio::time::{sleep, timeout};
 use crate::copy::backup::credentials::{cause_without_secrets, is_of_credentials};
 use crate::copy::backup::s3::credentials_advice;
 use crate::copy::backup::store_error::{
-    is_archived, is_bad_sector, is_damage, is_empty_404, is_full, is_missing, is_page_of_proxy,
-    may_pass, root_cause, status_of,
+    element_text, is_archived, is_bad_sector, is_damage, is_empty_404, is_full, is_missing,
+    is_page_of_proxy, may_pass, root_cause, status_of,
 };
 use crate::copy::directory::warn_of_other_owner;
 use crate::terminal::exit_code::ExitCode;
@@ -112,9 +112,8 @@ impl Repository {
             return Failure::new(code, message).advise(credentials_advice());
         }
         let cause = root_cause(error);
-        let element = |name| Some(cause.split_once(name)?.1.split_once('<')?.0);
-        let cause = match element("<Code>") {
-            Some(code) => format!("{code} {}", element("<Message>").unwrap_or("")),
+        let cause = match element_text(&cause, "Code") {
+            Some(code) => format!("{code} {}", element_text(&cause, "Message").unwrap_or("")),
             None => cause.clone(),
         };
         let failure = Failure::new(

@@ -28,6 +28,12 @@ fn has_code(error: &Error, codes: &[&str]) -> bool {
     codes.iter().any(|code| text.contains(&format!("<Code>{code}</Code>")))
 }
 
+/// The text of an element such as `Code` in an error that quotes the store's answer.
+pub(super) fn element_text<'a>(quoted: &'a str, element: &str) -> Option<&'a str> {
+    let (_, rest) = quoted.split_once(&format!("<{element}>"))?;
+    Some(rest.split_once('<')?.0)
+}
+
 pub(super) fn causes(error: &Error) -> impl Iterator<Item = &(dyn std::error::Error + 'static)> {
     std::iter::successors(Some(error as &dyn std::error::Error), |it| it.source())
 }

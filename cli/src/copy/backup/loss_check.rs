@@ -1,0 +1,230 @@
+//! Refuses the backup of a cluster that has lost its data, and warns if the cluster may have lost writes.
+//!
+//! A backup counts the [`Survivors`] of the previous one while it runs. Those counts can mistake empty values for delete markers. If they
+//! suggest a loss, the [`LossCheck`] reads the previous backup and counts exactly.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use kvorum_client::Client;
+use kvorum_protocol::Key;
+use kvorum_protocol::message::{Bucket, KeyVersions};
+
+use crate::connect::reports::statuses;
+use crate::copy::backup::chain::{Chain, Manifest, SavedBucket};
+use crate::copy::disks::{Copies, Disks, Loss};
+use crate::copy::planted::Planted;
+use crate::copy::scan::{ABSENT, BATCH_KEYS, has_value, may_be_only_markers};
+use crate::copy::write::target::drop_expired;
+use crate::copy::{GUARDED_DELETES, is_same_cluster};
+use crate::terminal::exit_code::ExitCode;
+use crate::terminal::failure::{Failure, Outcome};
+use crate::terminal::output::{Output, units};
+
+/// How the keys of a new backup relate to those of the previous one.
+#[derive(Clone, Copy, Default)]
+pub(super) struct Survivors {
+    /// The keys that have only delete markers, or that are unchanged and may have only those.
+    marker_keys: u64,
+    /// Those of them that the previous backup has in the same state.
+    unchanged_marker_keys: u64,
+    /// The other keys that the previous backup has too, without those that were written again with a time to live, such as locks.
+    surviving_keys: u64,
+}
+
+impl Survivors {
+    /// Counts a key that was not read, because it is listed with its previous digest. `bucket` is as the previous backup has it.
+    pub(super) fn add_unchanged(&mut self, bucket: &Bucket, value_bytes: u64) {
+        if may_be_only_markers(bucket, value_bytes) {
+            self.marker_keys += 1;
+            self.unchanged_marker_keys += 1;
+        } else {
+            self.surviving_keys += 1;
+        }
+    }
+
+    /// Counts a key that was read, and exists. `before` is its digest in the previous backup.
+    pub(super) fn add_read(&mut self, entry: &KeyVersions, digest: u128, before: u128) {
+        let is_unchanged = digest == before;
+        let lasts = entry.versions.iter().any(|it| it.value.expires_at_ms.is_none());
+        if !has_value(&entry.versions) {
+            self.marker_keys += 1;
+            self.unchanged_marker_keys += u64::from(is_unchanged);
+        } else if before != ABSENT && (lasts || is_unchanged) {
+            self.surviving_keys += 1;
+        }
+    }
+}
+
+/// Judges a backup whose files are written, before its manifest is.
+pub(super) struct LossCheck<'a> {
+    pub(super) client: &'a Client,
+    /// The chain of the previous backup. It is empty with `--no-reuse`.
+    pub(super) chain: &'a Chain,
+    pub(super) is_full: bool,
+    /// All keys of the new backup.
+    pub(super) keys: u64,
+    pub(super) survivors: Survivors,
+    pub(super) allows_new_cluster: bool,
+    /// How long a node may take to report its status.
+    pub(super) timeout: Duration,
+    pub(super) output: Output,
+}
+
+impl LossCheck<'_> {
+    /// Whether the cluster may have lost writes since the `previous` backup, even if this one reuses nothing of it. Fails if it has lost
+    /// most keys.
+    pub(super) async fn run(&self, previous: &Manifest) -> Outcome<bool> {
+        let client = self.client;
+        if self.allows_new_cluster && !is_same_cluster(client, &previous.members).await {
+            return Ok(self.warn_of_new_cluster(previous));
+        }
+        let number = previous.number;
+        let disks = Disks::of(client, &statuses(client, self.timeout).await);
+        let copies = previous.buckets.iter().map(|it| Copies::of(client, &it.bucket.settings));
+        let losses = Vec::from_iter(copies.map(|it| disks.loss_since(&previous.disks, it)));
+        let may_be_lost = losses.contains(&Loss::Possible);
+        self.check_missing_keys(may_be_lost).await?;
+        let is_unknown = losses.contains(&Loss::Unknown);
+        if may_be_lost {
+            self.output.warn(&format!(
+                "enough disks or nodes have changed since backup {number} to lose writes, so this backup may have older values than that one. \
+                 Do not prune backup {number} before you have checked the data. kv backup prune keeps it until you give --accept-loss."
+            ));
+        } else if is_unknown {
+            // The next backup compares the disks with this one's, so it could not find the loss either.
+            self.output.warn(&format!(
+                "if the nodes that do not answer have new disks, the cluster may have lost writes since backup {number}. \
+                 kv backup prune keeps that backup until you give --accept-loss."
+            ));
+        }
+        Ok(may_be_lost || is_unknown)
+    }
+
+    /// Returns whether keys may be lost. A restore gives every value a new digest, so the keys of the `previous` backup cannot be compared.
+    fn warn_of_new_cluster(&self, previous: &Manifest) -> bool {
+        if previous.counts.keys == 0 {
+            return false;
+        }
+        let (number, repository) = (previous.number, &self.chain.repository.name);
+        self.output.warn(&format!(
+            "backup {number} is of an earlier cluster, so kv backup prune keeps it until you give --accept-loss. Unless you have restored it, \
+             it may have the only copy of some values. kv restore {repository} --backup {number} --existing keep adds the missing keys, \
+             and --existing replace also overwrites the others."
+        ));
+        true
+    }
+
+    /// Refuses the backup of a cluster that has lost its data. It would become the default for a restore, and a prune would prefer it.
+    async fn check_missing_keys(&self, may_be_lost: bool) -> Outcome<()> {
+        let Some(previous) = self.chain.manifests.first() else { return Ok(()) };
+        if Planted::EmptiedClusterBackedUp.is_armed() {
+            return Ok(());
+        }
+        let Survivors { marker_keys, unchanged_marker_keys, surviving_keys } = self.survivors;
+        let mut before = previous.counts.keys.saturating_sub(unchanged_marker_keys);
+        let mut surviving = surviving_keys;
+        let mut has_deleted_keys = false;
+        let number = previous.number;
+        // This reads the whole previous backup, so it is done only where it can decide.
+        if surviving * 2 < before {
+            let values = self.count_values(previous).await?;
+            before = values.unexpired;
+            // `keep` adds no versions beneath a delete marker that the cluster has.
+            has_deleted_keys = values.deleted > 0 && marker_keys > unchanged_marker_keys;
+            surviving = surviving.saturating_sub(values.rewritten) + values.unchanged_and_empty;
+        }
+        let missing = before.saturating_sub(surviving);
+        // A queue replaces all its keys too, but has about as many new ones.
+        let is_emptied = surviving == 0
+            && before >= GUARDED_DELETES as u64
+            && (self.keys - marker_keys) * 10 <= before;
+        let mut what = format!(
+            "the cluster lacks {} of the {} in backup {number}",
+            units::count(missing),
+            units::plural(before, "key")
+        );
+        if may_be_lost {
+            what += ", and enough disks or nodes have changed since then to lose writes";
+        }
+        if is_emptied || (may_be_lost && missing * 2 > before) {
+            let advice = if has_deleted_keys {
+                "If the cluster has lost them, kv restore --existing replace brings them back, with the old versions of deleted keys. It also overwrites newer values, so first check what the cluster still has."
+            } else {
+                "If the cluster has lost them, kv restore --existing keep brings them back."
+            };
+            return Err(Failure::new(ExitCode::Refused, format!("no backup was made: {what}"))
+                .advise(advice)
+                .advise("If they were deleted on purpose, continue with --full --no-reuse."));
+        }
+        if may_be_lost && missing > 0 {
+            self.output.warn(&format!("{what}. If they were not deleted, run kv restore {} --backup {number} --existing keep.", self.chain.repository.name));
+        }
+        Ok(())
+    }
+
+    async fn count_values(&self, previous: &Manifest) -> Outcome<PreviousValues> {
+        let client = self.client;
+        let mut values = PreviousValues::default();
+        for SavedBucket { bucket, .. } in &previous.buckets {
+            let in_cluster = client.bucket_named(bucket.name.clone());
+            let mut cursor = self.chain.cursor(&bucket.name, &Bytes::new());
+            let mut unclear = UnclearKeys::default();
+            while let Some(key) = cursor.peek().await? {
+                let (digest, mut entry) = cursor.take_entry(key).await?;
+                drop_expired(&mut entry.versions, client.time_ms());
+                if has_value(&entry.versions) {
+                    values.unexpired += 1;
+                    values.deleted += u64::from(entry.versions[0].is_marker);
+                    let bytes = entry.versions.iter().map(|it| it.value.size()).sum();
+                    // A full backup has read every key.
+                    if !self.is_full && may_be_only_markers(bucket, bytes) {
+                        unclear.empty.push((entry.key, digest));
+                    }
+                } else if !entry.versions.is_empty() {
+                    unclear.markers.push(entry.key);
+                }
+                if unclear.empty.len() + unclear.markers.len() == BATCH_KEYS {
+                    values.compare(&in_cluster, &mut unclear).await;
+                }
+            }
+            values.compare(&in_cluster, &mut unclear).await;
+        }
+        Ok(values)
+    }
+}
+
+/// The keys of the previous backup that have more than delete markers.
+#[derive(Default)]
+struct PreviousValues {
+    unexpired: u64,
+    /// Those whose newest version is a delete marker.
+    deleted: u64,
+    /// Those that the listing of an incremental backup could not tell from delete markers, and that the cluster still has.
+    unchanged_and_empty: u64,
+    /// The keys that had only delete markers, and now have a value. They are new, although both backups have them.
+    rewritten: u64,
+}
+
+impl PreviousValues {
+    /// Reads keys of the previous backup from the cluster, and empties both lists. A key that cannot be read does not count.
+    async fn compare(&mut self, bucket: &kvorum_client::Bucket, unclear: &mut UnclearKeys) {
+        let (keys, digests): (Vec<Key>, Vec<u128>) = unclear.empty.drain(..).unzip();
+        for (state, digest) in bucket.states(&keys, true).await.into_iter().zip(digests) {
+            self.unchanged_and_empty += u64::from(state.is_ok_and(|it| it.digest == digest));
+        }
+        let keys = std::mem::take(&mut unclear.markers);
+        for state in bucket.states(&keys, true).await.into_iter().flatten() {
+            self.rewritten += u64::from(has_value(&state.versions));
+        }
+    }
+}
+
+/// Keys of the previous backup that this one's listing may have miscounted.
+#[derive(Default)]
+struct UnclearKeys {
+    /// They had only empty values, and these digests.
+    empty: Vec<(Key, u128)>,
+    /// They had only delete markers.
+    markers: Vec<Key>,
+}
