@@ -14,7 +14,7 @@ import time
 from pathlib import Path
 
 import pytest
-from harness import KV, MIB, code, until
+from harness import KV, MIB, client, code, until
 from support import SEED, Cluster, Writers, change, contents, fill
 
 
@@ -430,6 +430,56 @@ def test_a_lock_does_not_hide_an_emptied_cluster_and_expiry_does_not_look_like_o
     site.kv("backup", "create", "repo", exits=5)
 
 
+def test_a_key_that_has_expired_and_was_written_again_does_not_hide_an_emptied_cluster(cluster):
+    site = cluster(1)
+    site.load("default", range(100, 130))
+    site.kv("put", "session", "one", "--ttl", "5s")
+    site.kv("backup", "create", "repo")
+    site.kv("delete", "--prefix", "1", "--yes")
+    until(lambda: not site.values())
+    site.kv("put", "session", "two")
+    site.kv("backup", "create", "repo", exits=5)
+
+
+def test_a_restore_that_keeps_spares_a_lost_version_that_the_backup_has_left_out(cluster):
+    site = cluster(1)
+    site.kv("bucket", "create", "films", "--rule", "consensus", "--versioning", "enabled")
+    site.kv("put", "film", "draft", "-b", "films")
+    _, _, lose = site.put_losable("film", "-b", "films")
+    lose()
+    site.kv("backup", "create", "repo", exits=7)
+    before = site.doc("versions", "ls", "film", "-b", "films")
+    site.kv("restore", "repo", "--existing", "keep", exits=7)
+    assert site.doc("versions", "ls", "film", "-b", "films") == before
+
+
+def test_restored_keys_with_a_ttl_count_as_present(cluster):
+    site = cluster(1)
+    site.kv("bucket", "set", "default", "--ttl", "90d")
+    site.load("default", range(100, 130))
+    site.kv("backup", "create", "repo")
+    site.replace_disks(["n1"])
+    site.eventually("backup", "create", "repo", exits=5)
+    site.kv("restore", "repo", "--existing", "keep")
+    assert b"lacks" not in site.run(KV, "backup", "create", "repo").stderr
+
+
+def test_a_restore_that_keeps_adds_a_newer_null_version_to_a_history_without_one(cluster):
+    site = cluster(1)
+    site.kv("bucket", "create", "notes", "--rule", "consensus", "--versioning", "enabled")
+    first = site.kv("put", "todo", "x", "-b", "notes").decode().strip()
+    site.kv("put", "todo", "a", "-b", "notes")
+    site.kv("backup", "create", "repo", "-b", "notes")
+    site.kv("restore", "repo", "--into", "copy")
+    for versioning, value in ("suspended", "b"), ("enabled", "c"):
+        site.kv("bucket", "set", "notes", "--versioning", versioning)
+        site.kv("put", "todo", value, "-b", "notes")
+    site.kv("versions", "delete", "todo", "-b", "notes", "--revision", first)
+    site.kv("backup", "create", "repo", "-b", "notes")
+    site.kv("restore", "repo", "--into", "copy", "--existing", "keep")
+    assert site.history("todo", "copy") == [b"x", b"a", b"b", b"c"]
+
+
 def test_a_restore_that_keeps_brings_values_back_every_time_and_deletes_none(cluster):
     site = cluster(1)
     site.kv("bucket", "create", "docs", "--rule", "consensus", "--versioning", "enabled")
@@ -774,6 +824,19 @@ def test_a_backup_fails_if_its_directory_is_moved_meanwhile(cluster):
     with paused(backup, lambda: list(site.dir.glob("repo/1/parts/default/*"))):
         (site.dir / "repo").rename(site.dir / "moved")
     assert backup.wait() == 3
+
+
+def test_puts_keep_avoiding_a_node_that_cannot_store_fragments(cluster):
+    site = cluster(3)
+    endpoint = site.gateway()["endpoint"]
+    s3 = client(endpoint, site.key)
+    s3.create_bucket(Bucket="films")
+    (site.dir / "cluster/n1/log/fragments").rename(site.dir / "away")
+    until(lambda: b"cannot store large values" in site.run(KV, "status", exits=None).stdout)
+    # Longer than a node is avoided after a failed write. The gateway has no copy of the body with which to try again.
+    time.sleep(12)
+    answer = s3.put_object(Bucket="films", Key="film", Body=os.urandom(2 * MIB))
+    assert answer["ResponseMetadata"]["RetryAttempts"] == 0
 
 
 def test_a_restore_replaces_no_null_version_and_publishes_no_copy(cluster):

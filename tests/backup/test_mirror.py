@@ -9,6 +9,7 @@ import signal
 import socket
 import subprocess
 import termios
+import threading
 import time
 
 import botocore
@@ -320,6 +321,8 @@ def test_a_guard_holds_on_the_second_run_and_for_another_bucket_of_the_same_name
     source.load("shop", range(200, 220))
     for _ in range(2):
         source.kv("mirror", *to, "--once", exits=5)
+        # After an interrupted scan, copied keys would make the deletes a minority.
+        assert sorted(target.values("-b", "shop")) == [str(key) for key in range(100, 120)]
     assert source.doc("mirror", *to, "--once", "--overwrite")["deleted"] == 20
 
     target.kv("bucket", "delete", "shop", "--force")
@@ -899,6 +902,25 @@ def test_locks_do_not_make_the_deletes_of_all_other_keys_a_minority(cluster):
     assert b"10 of the 10 keys" in east.run(KV, *mirror, exits=5).stderr
 
 
+def test_an_expired_version_beneath_a_delete_marker_does_not_count_as_a_value(cluster):
+    east, west = cluster(1), cluster(1)
+    mirror = "mirror", *west.as_target(), "--once"
+    keys = [f"doc/{number}" for number in range(12)]
+    east.kv("bucket", "create", "docs", "--rule", "consensus", "--versioning", "enabled")
+    docs = east.connect().bucket("docs")
+    expires_at = time.monotonic() + 15
+    for key in keys:
+        docs.put(key.encode(), b"draft", ttl=10)
+    east.kv("bucket", "set", "docs", "--versioning", "suspended")
+    for key in keys:
+        docs.put(key.encode(), b"text")
+    east.kv(*mirror)
+    east.kv("delete", "--prefix", "doc/", "--yes", "-b", "docs")
+    time.sleep(max(expires_at - time.monotonic(), 0))
+    east.kv(*mirror, exits=5)
+    assert len(west.values("-b", "docs")) == len(keys)
+
+
 def test_a_few_keys_are_guarded_if_the_source_has_nothing_but_delete_markers(cluster):
     east, west = cluster(1), cluster(1)
     mirror = "mirror", *west.as_target(), "--once"
@@ -907,11 +929,12 @@ def test_a_few_keys_are_guarded_if_the_source_has_nothing_but_delete_markers(clu
     east.kv(*mirror)
     east.kv("delete", "--prefix", "doc/", "--yes", "-b", "docs")
     east.kv("put", "lease", "held", "--ttl", "1m")
+    east.s3().put_bucket_tagging(Bucket="docs", Tagging={"TagSet": [{"Key": "team", "Value": "web"}]})
     east.kv(*mirror, exits=5)
 
 
-@pytest.mark.parametrize("returns_late", [False, True])
-def test_a_stale_node_does_not_hide_that_a_bucket_was_emptied(cluster, returns_late):
+@pytest.mark.parametrize("returns", ["with a peer", "late", "alone"])
+def test_a_stale_node_does_not_hide_that_a_bucket_was_emptied(cluster, returns):
     east, west = cluster(3), cluster(1)
     mirror = "mirror", *west.as_target()
     east.kv("bucket", "create", "docs", "--rule", "consensus")
@@ -919,13 +942,21 @@ def test_a_stale_node_does_not_hide_that_a_bucket_was_emptied(cluster, returns_l
     east.kv(*mirror, "--once")
     east.kill(["n3"])
     east.kv("delete", "--prefix", "doc/", "--yes", "-b", "docs")
-    if returns_late:
+    if returns == "late":
         running = east.start(*mirror)["process"]
         # The first scan cannot end while the target is frozen.
         os.kill(west.nodes["n1"]["pid"], signal.SIGSTOP)
         east.restart("n3")
         os.kill(west.nodes["n1"]["pid"], signal.SIGCONT)
         assert running.wait(120) == 5
+    elif returns == "alone":
+        east.kill(["n1", "n2"])
+        east.start_node("n3")
+        # The mirror finds no obstacle, and then waits for a majority.
+        majority = threading.Timer(8, east.start_node, ["n2"])
+        majority.start()
+        east.run("timeout", 120, KV, *mirror, exits=5)
+        majority.join()
     else:
         east.kill(["n1", "n2"])
         for name in "n2", "n3":

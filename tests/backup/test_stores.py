@@ -191,6 +191,27 @@ def test_a_source_of_credentials_that_fails_is_named(site, store, monkeypatch, a
     assert b"AWS_METADATA_ENDPOINT" in site.run(KV, "backup", "ls", "s3://backups/kv", exits=3).stderr
 
 
+def test_an_instance_role_may_be_named_by_its_arn(site, store, monkeypatch):
+    for variable in "AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY":
+        monkeypatch.delitem(site.environment, variable)
+    monkeypatch.setitem(site.environment, "AWS_METADATA_ENDPOINT", site.environment["AWS_ENDPOINT_URL"])
+    roles, role = "/latest/meta-data/iam/security-credentials/", "arn:aws:iam::1:role/backup"
+    fields = {"AccessKeyId": "id", "SecretAccessKey": "key", "Token": "token", "Expiration": "2099-01-01T00:00:00Z"}
+    answers = {"/latest/api/token": "token", roles: role, roles + role: json.dumps(fields)}
+    store.fault = lambda _, path: (200, answers[path].encode()) if path in answers else None
+    site.kv("backup", "create", "s3://backups/kv")
+
+
+def test_a_file_that_is_too_long_for_a_web_identity_token_is_refused(site, store, monkeypatch, tmp_path):
+    for variable in "AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY":
+        monkeypatch.delitem(site.environment, variable)
+    (tmp_path / "token").write_text("text " * 20_000)
+    monkeypatch.setitem(site.environment, "AWS_WEB_IDENTITY_TOKEN_FILE", str(tmp_path / "token"))
+    monkeypatch.setitem(site.environment, "AWS_ROLE_ARN", "role")
+    monkeypatch.setitem(site.environment, "AWS_ENDPOINT_URL_STS", site.environment["AWS_ENDPOINT_URL"])
+    assert b"too long for a token" in site.run(KV, "backup", "ls", "s3://backups/kv", exits=2).stderr
+
+
 def use_credential_service(site, store, monkeypatch, tmp_path, answer):
     """Has the store also serve credentials, as a container's service does. ``answer`` gives a status and a session token."""
     for variable in "AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY":

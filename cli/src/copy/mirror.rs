@@ -131,6 +131,7 @@ async fn run_until_stopped(
         tasks: Default::default(),
         configurations: Default::default(),
         awaits_target: Cell::new(options.overwrite),
+        absent_at_start: Cell::new(0),
     };
     // Dropping the set ends its task.
     let _following = JoinSet::from_iter([mirror.nodes.clone().follow_source()]);
@@ -138,8 +139,12 @@ async fn run_until_stopped(
     if !options.once && !options.overwrite && mirror.state.knows_any_bucket()? {
         mirror.await_stale_nodes(patience).await;
     }
+    mirror.absent_at_start.set(mirror.nodes.unchecked_in_source());
     mirror.warn_of_target().await;
     let left_out = mirror.start_buckets(patience).await?;
+    if left_out.is_none() {
+        mirror.absent_at_start.set(0);
+    }
     mirror.warn_of_extra_buckets().await;
     mirror.warn_of_hidden_configurations().await;
     // After a signal the mirror completes the copy. For a single run, Ctrl-C must mean the opposite.
@@ -233,6 +238,8 @@ struct Mirror<'a> {
     configurations: RefCell<BTreeMap<BucketName, Arc<TargetConfiguration>>>,
     /// With `--overwrite`, the target has writes of its own. A scan may miss some until all its nodes have been seen in sync.
     awaits_target: Cell<bool>,
+    /// Until all buckets have started: the number of the source's nodes that were not seen in sync.
+    absent_at_start: Cell<usize>,
 }
 
 impl Mirror<'_> {

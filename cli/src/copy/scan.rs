@@ -150,9 +150,10 @@ impl KeyRange {
         Ok(false)
     }
 
-    /// Whether no bucket of this range's cluster is known to have a lasting value with the prefix.
+    /// Whether no bucket of this range's cluster is known to have a lasting value with the prefix. The gateways' own records are no data.
     pub(crate) async fn cluster_looks_empty(&self) -> bool {
-        for bucket in self.client.topology().buckets.keys().cloned() {
+        let topology = self.client.topology();
+        for bucket in topology.buckets.keys().filter(|name| !name.is_s3_state()).cloned() {
             if (KeyRange { bucket, ..self.clone() }).has_lasting_value().await == Ok(true) {
                 return false;
             }

@@ -260,7 +260,14 @@ impl<'a> KeyWrite<'a> {
     async fn may_be_last_copy(&self, found: &Value) -> Outcome<bool> {
         let Some(before_ms) = self.doubts.source_lacks_before_ms else { return Ok(false) };
         let is_older = found.about.written_ms.is_none_or(|at_ms| at_ms <= before_ms);
-        Ok(found.is_large() && is_older && !found.is_lost().await.map_err(|it| self.unread(it))?)
+        if !(found.is_large() && is_older) {
+            return Ok(false);
+        }
+        // The fragments of a lost value may still be put back, so it is given up only on request.
+        if self.policy().existing != Existing::Replace {
+            return Ok(true);
+        }
+        Ok(!found.is_lost().await.map_err(|it| self.unread(it))?)
     }
 
     fn failed(&self, error: &OperationError) -> Failure {

@@ -455,11 +455,11 @@ impl Backup {
         LossCheck {
             client,
             chain: &self.chain,
-            is_full: self.is_full,
             keys: self.counts.keys,
             survivors: self.survivors,
             allows_new_cluster: options.no_reuse,
             timeout: options.connection.timeout,
+            patience: deadline(&options.connection),
             output: self.output,
         }
     }

@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 use object_store::aws::{AwsCredential, AwsCredentialProvider};
+use object_store::client::HttpError;
 use object_store::{CredentialProvider, Error};
 
 use crate::copy::backup::store_error::{causes, element_text, root_cause, status_of};
@@ -18,14 +19,40 @@ const SOURCE: &str = "credentials";
 #[error("they contain a character that no header can have")]
 struct UnusableCredentials;
 
-#[derive(Debug, thiserror::Error)]
-#[error("the token in {0} contains a line end")]
-pub(super) struct UnusableToken(String);
+/// The longest web identity token that Amazon accepts. It fits into a URL even if every byte is escaped.
+const TOKEN_BYTES: usize = 20_000;
 
-pub(super) fn check_token_file(file: &str) -> Result<(), UnusableToken> {
-    match std::fs::read_to_string(file) {
-        Ok(token) if token.contains(char::is_control) => Err(UnusableToken(file.to_owned())),
-        _ => Ok(()),
+#[derive(Debug, thiserror::Error)]
+pub(super) enum UnusableToken {
+    #[error("the token in {0} contains a line end")]
+    LineEnd(String),
+    #[error("{0} is too long for a token")]
+    TooLong(String),
+}
+
+/// A file with the token that a credential service asks for.
+#[derive(Debug)]
+pub(super) enum TokenFile {
+    /// The token is sent in a header.
+    Container(String),
+    /// The token is sent in a URL.
+    WebIdentity(String),
+}
+
+impl TokenFile {
+    /// The library reports a file that cannot be read.
+    pub(super) fn check(&self) -> Result<(), UnusableToken> {
+        let (TokenFile::Container(file) | TokenFile::WebIdentity(file)) = self;
+        let Ok(token) = std::fs::read_to_string(file) else { return Ok(()) };
+        match self {
+            TokenFile::Container(_) if token.contains(char::is_control) => {
+                Err(UnusableToken::LineEnd(file.clone()))
+            }
+            TokenFile::WebIdentity(_) if token.len() > TOKEN_BYTES => {
+                Err(UnusableToken::TooLong(file.clone()))
+            }
+            _ => Ok(()),
+        }
     }
 }
 
@@ -33,7 +60,7 @@ pub(super) fn check_token_file(file: &str) -> Result<(), UnusableToken> {
 pub(super) struct CheckedCredentials {
     pub(super) source: AwsCredentialProvider,
     /// The source reads this file again for each renewal. It does not say when one is due, so the file is checked before every request.
-    pub(super) token_file: Option<String>,
+    pub(super) token_file: Option<TokenFile>,
 }
 
 #[async_trait]
@@ -42,7 +69,7 @@ impl CredentialProvider for CheckedCredentials {
 
     async fn get_credential(&self) -> Result<Arc<AwsCredential>, Error> {
         if let Some(file) = &self.token_file {
-            check_token_file(file).map_err(of_source)?;
+            file.check().map_err(of_source)?;
         }
         let fetched = self.source.get_credential().await.map_err(of_source)?;
         Ok(Arc::new(AwsCredential {
@@ -82,5 +109,29 @@ pub(super) fn cause_without_secrets(error: &Error) -> String {
     if causes(error).any(|cause| cause.is::<serde_json::Error>()) {
         return "the service's answer is not the expected JSON".to_owned();
     }
-    root_cause(error)
+    // Any other error may come from a parser, which quotes its input.
+    let is_before_answer = |cause: &(dyn std::error::Error + 'static)| {
+        cause.is::<HttpError>()
+            || cause.is::<UnusableToken>()
+            || cause.is::<UnusableCredentials>()
+            || cause.to_string().starts_with("Failed to read")
+    };
+    match causes(error).any(is_before_answer) {
+        true => root_cause(error),
+        false => "the service's answer is not the expected one".to_owned(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_unknown_error_is_not_quoted() {
+        let quoted = "Invalid AssumeRoleWithWebIdentity response: unexpected text `a-secret`";
+        let error = of_source(Error::Generic { store: "S3", source: quoted.into() });
+        assert!(!cause_without_secrets(&error).contains("a-secret"));
+        let own = of_source(UnusableToken::TooLong("token".to_owned()));
+        assert_eq!(cause_without_secrets(&own), "token is too long for a token");
+    }
 }

@@ -1,7 +1,7 @@
 //! Refuses the backup of a cluster that has lost its data, and warns if the cluster may have lost writes.
 //!
-//! A backup counts the [`Survivors`] of the previous one while it runs. Those counts can mistake empty values for delete markers. If they
-//! suggest a loss, the [`LossCheck`] reads the previous backup and counts exactly.
+//! A backup counts the [`Survivors`] of the previous one while it runs. Those counts are estimates, because it reads neither the
+//! unchanged keys nor the previous values. If they or the disks suggest a loss, the [`LossCheck`] reads both and counts exactly.
 
 use std::time::Duration;
 
@@ -14,7 +14,9 @@ use crate::connect::reports::statuses;
 use crate::copy::backup::chain::{Chain, Manifest, SavedBucket};
 use crate::copy::disks::{Copies, Disks, Loss};
 use crate::copy::planted::Planted;
-use crate::copy::scan::{ABSENT, BATCH_KEYS, has_value, may_be_only_markers};
+use crate::copy::scan::{
+    ABSENT, BATCH_KEYS, KeyRange, expires_soon, has_value, may_be_only_markers,
+};
 use crate::copy::write::target::drop_expired;
 use crate::copy::{GUARDED_DELETES, is_same_cluster};
 use crate::terminal::exit_code::ExitCode;
@@ -28,7 +30,7 @@ pub(super) struct Survivors {
     marker_keys: u64,
     /// Those of them that the previous backup has in the same state.
     unchanged_marker_keys: u64,
-    /// The other keys that the previous backup has too, without those that were written again with a time to live, such as locks.
+    /// The other keys that the previous backup has too.
     surviving_keys: u64,
 }
 
@@ -45,12 +47,10 @@ impl Survivors {
 
     /// Counts a key that was read, and exists. `before` is its digest in the previous backup.
     pub(super) fn add_read(&mut self, entry: &KeyVersions, digest: u128, before: u128) {
-        let is_unchanged = digest == before;
-        let lasts = entry.versions.iter().any(|it| it.value.expires_at_ms.is_none());
         if !has_value(&entry.versions) {
             self.marker_keys += 1;
-            self.unchanged_marker_keys += u64::from(is_unchanged);
-        } else if before != ABSENT && (lasts || is_unchanged) {
+            self.unchanged_marker_keys += u64::from(digest == before);
+        } else if before != ABSENT {
             self.surviving_keys += 1;
         }
     }
@@ -61,13 +61,14 @@ pub(super) struct LossCheck<'a> {
     pub(super) client: &'a Client,
     /// The chain of the previous backup. It is empty with `--no-reuse`.
     pub(super) chain: &'a Chain,
-    pub(super) is_full: bool,
     /// All keys of the new backup.
     pub(super) keys: u64,
     pub(super) survivors: Survivors,
     pub(super) allows_new_cluster: bool,
     /// How long a node may take to report its status.
     pub(super) timeout: Duration,
+    /// How long a failed read is repeated.
+    pub(super) patience: Duration,
     pub(super) output: Output,
 }
 
@@ -122,21 +123,18 @@ impl LossCheck<'_> {
             return Ok(());
         }
         let Survivors { marker_keys, unchanged_marker_keys, surviving_keys } = self.survivors;
-        let mut before = previous.counts.keys.saturating_sub(unchanged_marker_keys);
-        let mut surviving = surviving_keys;
-        let mut has_deleted_keys = false;
-        let number = previous.number;
-        // This reads the whole previous backup, so it is done only where it can decide.
-        if surviving * 2 < before {
-            let values = self.count_values(previous).await?;
-            before = values.unexpired;
-            // `keep` adds no versions beneath a delete marker that the cluster has.
-            has_deleted_keys = values.deleted > 0 && marker_keys > unchanged_marker_keys;
-            surviving = surviving.saturating_sub(values.rewritten) + values.unchanged_and_empty;
+        // The exact count reads the whole previous backup, so it is made only where it can decide.
+        let estimated = previous.counts.keys.saturating_sub(unchanged_marker_keys);
+        if surviving_keys * 2 >= estimated && !may_be_lost {
+            return Ok(());
         }
-        let missing = before.saturating_sub(surviving);
+        let PreviousValues { lasting: before, surviving, renewed, deleted } =
+            self.count_values(previous).await?;
+        // `keep` adds no versions beneath a delete marker that the cluster has.
+        let has_deleted_keys = deleted > 0 && marker_keys > unchanged_marker_keys;
+        let (number, missing) = (previous.number, before - surviving);
         // A queue replaces all its keys too, but has about as many new ones.
-        let is_emptied = surviving == 0
+        let is_emptied = surviving == renewed
             && before >= GUARDED_DELETES as u64
             && (self.keys - marker_keys) * 10 <= before;
         let mut what = format!(
@@ -164,67 +162,70 @@ impl LossCheck<'_> {
     }
 
     async fn count_values(&self, previous: &Manifest) -> Outcome<PreviousValues> {
-        let client = self.client;
         let mut values = PreviousValues::default();
+        let now_ms = self.client.time_ms();
         for SavedBucket { bucket, .. } in &previous.buckets {
-            let in_cluster = client.bucket_named(bucket.name.clone());
-            let mut cursor = self.chain.cursor(&bucket.name, &Bytes::new());
-            let mut unclear = UnclearKeys::default();
+            let range = KeyRange {
+                client: self.client.clone(),
+                bucket: bucket.name.clone(),
+                prefix: Bytes::new(),
+                patience: self.patience,
+            };
+            let mut cursor = self.chain.cursor(&bucket.name, &range.prefix);
+            let mut keys = Vec::new();
             while let Some(key) = cursor.peek().await? {
                 let (digest, mut entry) = cursor.take_entry(key).await?;
-                drop_expired(&mut entry.versions, client.time_ms());
-                if has_value(&entry.versions) {
-                    values.unexpired += 1;
+                drop_expired(&mut entry.versions, now_ms);
+                if has_value(&entry.versions) && !expires_soon(&entry.versions, now_ms) {
+                    values.lasting += 1;
                     values.deleted += u64::from(entry.versions[0].is_marker);
-                    let bytes = entry.versions.iter().map(|it| it.value.size()).sum();
-                    // A full backup has read every key.
-                    if !self.is_full && may_be_only_markers(bucket, bytes) {
-                        unclear.empty.push((entry.key, digest));
-                    }
-                } else if !entry.versions.is_empty() {
-                    unclear.markers.push(entry.key);
+                    keys.push((entry.key.detached(), digest));
                 }
-                if unclear.empty.len() + unclear.markers.len() == BATCH_KEYS {
-                    values.compare(&in_cluster, &mut unclear).await;
+                if keys.len() == BATCH_KEYS {
+                    values.add_survivors(&range, std::mem::take(&mut keys)).await?;
                 }
             }
-            values.compare(&in_cluster, &mut unclear).await;
+            values.add_survivors(&range, keys).await?;
         }
         Ok(values)
     }
 }
 
-/// The keys of the previous backup that have more than delete markers.
+/// Counts of the previous backup's keys.
 #[derive(Default)]
 struct PreviousValues {
-    unexpired: u64,
-    /// Those whose newest version is a delete marker.
+    /// Those that have more than delete markers, and do not expire soon.
+    lasting: u64,
+    /// Those of them whose newest version is a delete marker.
     deleted: u64,
-    /// Those that the listing of an incremental backup could not tell from delete markers, and that the cluster still has.
-    unchanged_and_empty: u64,
-    /// The keys that had only delete markers, and now have a value. They are new, although both backups have them.
-    rewritten: u64,
+    /// Those of them that still have a value in the cluster.
+    surviving: u64,
+    /// The surviving ones that were written again with a time to live. A lock's holder does that in an emptied cluster too.
+    renewed: u64,
 }
 
 impl PreviousValues {
-    /// Reads keys of the previous backup from the cluster, and empties both lists. A key that cannot be read does not count.
-    async fn compare(&mut self, bucket: &kvorum_client::Bucket, unclear: &mut UnclearKeys) {
-        let (keys, digests): (Vec<Key>, Vec<u128>) = unclear.empty.drain(..).unzip();
-        for (state, digest) in bucket.states(&keys, true).await.into_iter().zip(digests) {
-            self.unchanged_and_empty += u64::from(state.is_ok_and(|it| it.digest == digest));
+    /// Reads keys from the cluster, each given with its previous digest. A corrupt record counts as a value.
+    async fn add_survivors(&mut self, range: &KeyRange, keys: Vec<(Key, u128)>) -> Outcome<()> {
+        let (keys, digests): (Vec<Key>, Vec<u128>) = keys.into_iter().unzip();
+        for ((key, digest), state) in keys.iter().zip(digests).zip(range.read(&keys).await) {
+            let state = match state {
+                Err(failure) if failure.code() != ExitCode::NotFound => range.read_one(key).await,
+                state => state,
+            };
+            match state {
+                Ok(state) if has_value(&state.versions) => {
+                    let expires = state.versions.iter().all(|it| it.value.expires_at_ms.is_some());
+                    self.surviving += 1;
+                    self.renewed += u64::from(expires && state.digest != digest);
+                }
+                Ok(_) => {}
+                Err(failure) if failure.code() == ExitCode::Damaged => self.surviving += 1,
+                // The bucket is deleted.
+                Err(failure) if failure.code() == ExitCode::NotFound => {}
+                Err(failure) => return Err(failure),
+            }
         }
-        let keys = std::mem::take(&mut unclear.markers);
-        for state in bucket.states(&keys, true).await.into_iter().flatten() {
-            self.rewritten += u64::from(has_value(&state.versions));
-        }
+        Ok(())
     }
-}
-
-/// Keys of the previous backup that this one's listing may have miscounted.
-#[derive(Default)]
-struct UnclearKeys {
-    /// They had only empty values, and these digests.
-    empty: Vec<(Key, u128)>,
-    /// They had only delete markers.
-    markers: Vec<Key>,
 }

@@ -47,8 +47,9 @@ impl HttpService for CheckingClient {
             request.method() == Method::GET && request.headers().contains_key("x-amz-date");
         let is_delete = request.method() == Method::DELETE;
         let path = request.uri().path();
+        let asks_for_token = request.method() == Method::PUT && path.ends_with("api/token");
         let asks_for_word = !request.headers().contains_key("x-amz-date")
-            && (path.ends_with("api/token") || path.ends_with("security-credentials/"));
+            && (asks_for_token || path.ends_with("security-credentials/"));
         let response = self.0.execute(request).await?;
         if asks_for_word && response.status().is_success() {
             return with_one_word(response).await;
@@ -87,7 +88,7 @@ impl HttpService for CheckingClient {
 async fn with_one_word(response: HttpResponse) -> Result<HttpResponse, HttpError> {
     let (mut parts, body) = response.into_parts();
     let word = body.bytes().await?.trim_ascii().to_vec();
-    let fits = |byte: &u8| byte.is_ascii_alphanumeric() || b"+=,.@_-/".contains(byte);
+    let fits = |byte: &u8| byte.is_ascii_alphanumeric() || b"+=,.@_-/:".contains(byte);
     if !word.iter().all(fits) {
         return Err(HttpError::new(HttpErrorKind::Decode, UnexpectedMetadata));
     }

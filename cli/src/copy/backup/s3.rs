@@ -10,7 +10,7 @@ use object_store::prefix::PrefixStore;
 use object_store::{ClientConfigKey, Error, RetryConfig};
 use tokio::time::timeout;
 
-use crate::copy::backup::credentials::{CheckedCredentials, check_token_file};
+use crate::copy::backup::credentials::{CheckedCredentials, TokenFile, UnusableToken};
 use crate::copy::backup::proxy_pages::CheckingConnector;
 use crate::copy::backup::repository::Repository;
 use crate::copy::backup::store_error::root_cause;
@@ -196,10 +196,15 @@ fn check_bucket(name: &str, bucket: &str) -> Outcome<()> {
         ))
 }
 
-/// The file with the token for a container's credential service, unless the credentials are given.
-fn token_file() -> Option<String> {
-    let are_given = CREDENTIALS[0].iter().all(is_set);
-    variable("AWS_CONTAINER_AUTHORIZATION_TOKEN_FILE").filter(|_| !are_given)
+/// The file with the token for the chosen credential service, if that needs one.
+fn token_file() -> Option<TokenFile> {
+    match chosen_credentials()? {
+        [file @ "AWS_WEB_IDENTITY_TOKEN_FILE", _] => variable(file).map(TokenFile::WebIdentity),
+        [_, file @ "AWS_CONTAINER_AUTHORIZATION_TOKEN_FILE"] => {
+            variable(file).map(TokenFile::Container)
+        }
+        _ => None,
+    }
 }
 
 fn check_credentials(name: &str) -> Outcome<()> {
@@ -218,8 +223,13 @@ fn check_credentials(name: &str) -> Outcome<()> {
         return Err(Failure::usage(format!("{content_type} contains a line end")));
     }
     if let Some(file) = token_file() {
-        check_token_file(&file)
-            .map_err(|it| Failure::usage(it.to_string()).advise("Remove it."))?;
+        file.check().map_err(|fault| {
+            let advice = match fault {
+                UnusableToken::LineEnd(_) => "Remove it.",
+                UnusableToken::TooLong(_) => "Check AWS_WEB_IDENTITY_TOKEN_FILE.",
+            };
+            Failure::usage(fault.to_string()).advise(advice)
+        })?;
     }
     if chosen_credentials().is_some() {
         return Ok(());

@@ -2,13 +2,13 @@
 
 use std::collections::{BTreeSet, VecDeque};
 use std::path::PathBuf;
-use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use futures_util::future::join;
 use kvorum_client::changes::Changes;
-use kvorum_protocol::message::{Bucket, KeyState, KeyVersions};
+use kvorum_protocol::message::{Bucket, KeyState, KeyVersion, KeyVersions};
 use kvorum_protocol::{BucketSettings, Dot, Key};
 use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
@@ -65,8 +65,17 @@ pub(super) struct BucketMirror {
     marks: Mutex<Marks>,
     /// When a scan was last repeated, by the clock of `changes`.
     repeated_at_ms: AtomicU64,
-    /// The number of nodes that had not answered when the first scan began. It is 0 once that scan has passed its guard.
-    pub(super) absent_at_start: AtomicUsize,
+    /// `None` once the first scan has passed its guard.
+    start: Mutex<Option<Start>>,
+}
+
+/// What tells the deletes from before the mirror's start from later ones.
+#[derive(Clone, Copy)]
+struct Start {
+    /// The source's time.
+    at_ms: u64,
+    /// The number of nodes that had not answered then, or when the first scan began.
+    absent: usize,
 }
 
 /// What is known about keys in the queue, until they are finished.
@@ -95,7 +104,7 @@ enum Step {
     Keep(Lost),
     /// It waits for its turn among the large values.
     Wait,
-    /// It is deleted in the source, and a scan that is already due decides on that.
+    /// It is deleted in the source, and another scan decides on that.
     LeaveToScan,
     Write(Box<Wanted>, u128),
 }
@@ -127,6 +136,7 @@ impl BucketMirror {
         );
         let changes = Arc::new(source.keys().changes(""));
         status.add(name.clone(), changes.clone());
+        let start = Start { at_ms: source.client.time_ms(), absent: mirror.absent_at_start.get() };
         Ok(BucketMirror {
             source,
             copier,
@@ -143,12 +153,21 @@ impl BucketMirror {
             large_copies: Semaphore::new(LARGE_COPIES),
             marks: Mutex::default(),
             repeated_at_ms: AtomicU64::new(0),
-            absent_at_start: AtomicUsize::new(0),
+            start: Mutex::new(Some(start)),
         })
     }
 
     pub(super) fn marks(&self) -> MutexGuard<'_, Marks> {
         self.marks.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn start(&self) -> MutexGuard<'_, Option<Start>> {
+        self.start.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Lets all reported deletes be copied from now on.
+    pub(super) fn note_passed_guard(&self) {
+        *self.start() = None;
     }
 
     /// Runs until a failure that needs an operator.
@@ -168,7 +187,10 @@ impl BucketMirror {
                 && (self.changes.queue().begin_scan() || Instant::now() >= scan_due)
             {
                 if std::mem::take(&mut is_first_scan) {
-                    self.absent_at_start.store(self.count_absent(), Ordering::Relaxed);
+                    let absent = self.count_absent();
+                    if let Some(start) = &mut *self.start() {
+                        start.absent = start.absent.max(absent);
+                    }
                 }
                 scan.spawn(self.clone().scan());
             }
@@ -210,10 +232,14 @@ impl BucketMirror {
 
     /// Whether a reported delete may be one from before the mirror's start, which the first scan has yet to count.
     ///
-    /// A node that catches up reports the deletes that it had missed. Its first answer has made another scan due.
-    fn may_be_old_delete(&self, key: &Key) -> bool {
+    /// A node that catches up reports the deletes that it had missed. A key with an old delete marker is reported when a version beneath
+    /// that is removed, which the scan's own read does to an expired one.
+    fn may_be_old_delete(&self, key: &Key, markers: &[KeyVersion]) -> bool {
+        let Some(start) = *self.start() else { return false };
+        let has_old_marker = markers.first().is_some_and(|it| it.added_ms < start.at_ms);
+        let has_node_returned = self.count_absent() < start.absent;
         !self.overwrite
-            && self.count_absent() < self.absent_at_start.load(Ordering::Relaxed)
+            && (has_old_marker || has_node_returned)
             && !self.marks().scanned.contains(key)
     }
 
@@ -303,7 +329,11 @@ impl BucketMirror {
                     copied.equal.push((key, digests));
                 }
                 Ok(Step::Keep(lost)) => self.finish(&key, Some(lost)),
-                Ok(Step::LeaveToScan) => self.changes.queue().finish(&key, true),
+                Ok(Step::LeaveToScan) => {
+                    // The running scan may have passed the key before its deletion.
+                    self.changes.queue().request_scan();
+                    self.changes.queue().finish(&key, true);
+                }
                 Ok(Step::Wait) => copied.large.push(key),
                 Ok(Step::Write(wanted, digest)) => {
                     writes.push(*wanted);
@@ -383,7 +413,7 @@ impl BucketMirror {
         if !with_large && has_large(&ours.versions) {
             return Ok(Step::Wait);
         }
-        if !has_value(&ours.versions) && self.may_be_old_delete(key) {
+        if !has_value(&ours.versions) && self.may_be_old_delete(key, &ours.versions) {
             return Ok(Step::LeaveToScan);
         }
         let is_damaged = self.marks().damaged.contains(key);

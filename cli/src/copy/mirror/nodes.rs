@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use kvorum_client::Client;
@@ -33,6 +34,8 @@ pub(super) struct Nodes {
     target_disks_quickly: Reading<Disks>,
     history: Mutex<LayoutHistory>,
     lost: Reading<Outcome<LostKeys>>,
+    /// The source's nodes that did not answer the last [`Nodes::source_obstacle`].
+    absent: AtomicUsize,
 }
 
 /// Why the mirror waits for a cluster's nodes.
@@ -143,6 +146,7 @@ impl Nodes {
             target_disks_quickly: Mutex::default(),
             history: Mutex::default(),
             lost: Mutex::default(),
+            absent: AtomicUsize::new(0),
         }
     }
 
@@ -176,7 +180,15 @@ impl Nodes {
 
     /// Why a read of the source could miss a write.
     pub(super) async fn source_obstacle(&self, purpose: Purpose) -> Option<String> {
-        obstacle(&statuses(&self.source, PATIENCE).await, "source", purpose)
+        let answers = statuses(&self.source, PATIENCE).await;
+        let absent = answers.iter().filter(|(_, status)| status.is_none()).count();
+        self.absent.store(absent, Ordering::Relaxed);
+        obstacle(&answers, "source", purpose)
+    }
+
+    /// How many of the source's nodes that check has not covered. Any of them may have started since, and not have caught up yet.
+    pub(super) fn unchecked_in_source(&self) -> usize {
+        self.absent.load(Ordering::Relaxed)
     }
 
     /// Why a scan could miss one of the target's own writes, which would later replace the source's value.

@@ -1,9 +1,10 @@
 //! Compares all keys of a bucket in both clusters.
 //!
 //! A scan skips a key only if both digests equal a saved pair. Comparing only the source's would overlook a write to the target that timed
-//! out and was applied later. A scan's deletes come last, so that it can refuse to delete most of the copy.
+//! out and was applied later. A scan first updates the keys that both clusters have. Then it refuses to delete most of the copy, or else
+//! creates and deletes the others. If new keys came earlier, they would make the same deletes look like a minority to a repeated scan.
 //!
-//! A listed key may have no value: a stale replica lists a deleted key, and delete markers look like empty values. Such keys are read
+//! A listed key may have no value: a stale replica lists a deleted key, and delete markers and expired versions look like values. Such keys are read
 //! before they count as present.
 //!
 //! A digest does not show that a large value's fragments are gone, and no node reports a value of which it has none. So a scan reads the
@@ -12,12 +13,11 @@
 use std::fs::{self, File};
 use std::io::{self, BufReader, BufWriter};
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Instant;
 
 use futures_util::future::{join, join_all};
-use kvorum_protocol::Key;
 use kvorum_protocol::message::KeyDigest;
+use kvorum_protocol::{Key, MergeRule};
 use tokio::time::sleep;
 
 use crate::copy::GUARDED_DELETES;
@@ -25,9 +25,7 @@ use crate::copy::disks::Loss;
 use crate::copy::mirror::bucket::{BucketMirror, Copied};
 use crate::copy::mirror::key_file::KeyFile;
 use crate::copy::mirror::state::{Pair, read_pair, write_pair};
-use crate::copy::scan::{
-    Batch, RETRY_PAUSE, Scan, expires_soon, has_value, lower, may_be_only_markers,
-};
+use crate::copy::scan::{Batch, RETRY_PAUSE, Scan, expires_soon, has_value, lower};
 use crate::keys::in_flight::InFlight;
 use crate::terminal::exit_code::ExitCode;
 use crate::terminal::failure::{Failure, Outcome};
@@ -37,15 +35,17 @@ use crate::terminal::output::units;
 /// A scan's batch also ends after skipping this many keys, whose pairs it holds.
 const SKIPPED_KEYS: usize = 10_000;
 
-/// The target's keys, as a scan has found them.
-struct TargetKeys {
+/// The keys of both clusters, as a scan has found them.
+struct FoundKeys {
     /// Those that may have a value only in the target.
     extra: KeyFile,
-    /// Those that the source has too, without the ones that had no value in the target before the scan copied them.
+    /// Those that may have one in both.
     shared: KeyFile,
+    /// Those that have one only in the source, in ascending order.
+    missing: KeyFile,
 }
 
-impl TargetKeys {
+impl FoundKeys {
     /// Sorts in the keys of a finished batch, and saves its pairs.
     fn add_batch(&mut self, batch: CopiedBatch, pairs: &mut BufWriter<File>) -> io::Result<()> {
         for key in batch.emptied {
@@ -53,6 +53,9 @@ impl TargetKeys {
         }
         for key in batch.shared {
             self.shared.push(key)?;
+        }
+        for (key, value_bytes) in batch.missing {
+            self.missing.push_sized(key, value_bytes)?;
         }
         batch.pairs.iter().try_for_each(|pair| write_pair(pairs, pair))
     }
@@ -65,6 +68,8 @@ struct CopiedBatch {
     /// Of the keys that had to be read first: those that have a value only in the target, and those with one in both clusters.
     emptied: Vec<Key>,
     shared: Vec<Key>,
+    /// The keys that have a value only in the source, with its size. They are not copied yet.
+    missing: Vec<(Key, u64)>,
 }
 
 /// How many of the target's keys a scan would delete.
@@ -75,7 +80,7 @@ struct Deletes {
 }
 
 impl Deletes {
-    /// A refused scan has copied the source's new keys. They must not make the same deletes look like a minority.
+    /// Reported writes are copied during a refused scan too. They must not make the same deletes look like a minority.
     fn of_at_most(self, refused_of: Option<usize>) -> Deletes {
         let of = refused_of.map_or(self.of, |refused_of| self.of.min(refused_of).max(self.keys));
         Deletes { of, ..self }
@@ -110,7 +115,8 @@ impl BucketMirror {
                 return Err(self.refusal(deletes, self.guard.loss(&disks)));
             }
         }
-        self.absent_at_start.store(0, Ordering::Relaxed);
+        self.note_passed_guard();
+        self.copy_missing(&mut found.missing).await.map_err(unwritable)?;
         let mut deletes = InFlight::new();
         for keys in found.extra.batches().map_err(unwritable)? {
             let delete = self.clone().copy_listed(keys.map_err(unwritable)?, Vec::new());
@@ -157,16 +163,14 @@ impl BucketMirror {
         ))
     }
 
-    /// Copies the source's keys that differ from their saved pairs, and saves the new pairs. No pair counts if the scan `follows_loss` in
+    /// Copies the keys of both clusters that differ from their saved pairs, and saves the new pairs. No pair counts if the scan `follows_loss` in
     /// the target.
-    async fn compare(self: &Arc<Self>, follows_loss: bool) -> io::Result<TargetKeys> {
+    async fn compare(self: &Arc<Self>, follows_loss: bool) -> io::Result<FoundKeys> {
         let new = self.pairs.with_extension("new");
-        let mut old = BufReader::new(File::open(&self.pairs)?);
-        let pairs = std::iter::from_fn(move || read_pair(&mut old).ok());
-        let mut saved = pairs.take_while(|_| !follows_loss).peekable();
+        let mut saved = self.saved_pairs()?.take_while(|_| !follows_loss).peekable();
         let mut out = BufWriter::new(create_state(&new)?);
         let key_file = || KeyFile::in_directory(&new.with_file_name("."));
-        let mut found = TargetKeys { extra: key_file()?, shared: key_file()? };
+        let mut found = FoundKeys { extra: key_file()?, shared: key_file()?, missing: key_file()? };
         let mut ours = self.source.scan();
         let mut theirs = self.copier.target.range.scan();
         let mut copies = InFlight::new();
@@ -174,8 +178,9 @@ impl BucketMirror {
             let mut batch = Batch::new();
             let mut skipped = Vec::new();
             let mut doubted = Vec::new();
+            let mut missing = Vec::new();
             while batch.has_room()
-                && skipped.len() < SKIPPED_KEYS
+                && skipped.len() + missing.len() < SKIPPED_KEYS
                 && let Some(key) = lower(self.peek(&mut ours).await, self.peek(&mut theirs).await)
             {
                 while saved.next_if(|(saved, _)| *saved < key).is_some() {}
@@ -184,19 +189,18 @@ impl BucketMirror {
                     found.extra.push(key)?;
                     continue;
                 };
-                let listed = [source.digest, target.as_ref().and_then(|it| it.digest)];
+                let Some(target) = target else {
+                    missing.push((key.detached(), source.value_bytes));
+                    continue;
+                };
+                let listed = [source.digest, target.digest];
                 let pair =
                     saved.next_if(|(saved, digests)| *saved == key && digests.map(Some) == listed);
-                match target {
+                if pair.is_some() || self.shows_value(&source) && self.shows_value(&target) {
+                    found.shared.push(key.clone())?;
+                } else {
                     // The copy may change what the target has, so it is read first.
-                    Some(target)
-                        if pair.is_none()
-                            && !(self.shows_value(&source) && self.shows_value(&target)) =>
-                    {
-                        doubted.push(key.clone());
-                    }
-                    Some(_) => found.shared.push(key.clone())?,
-                    None => {}
+                    doubted.push((key.clone(), source.value_bytes));
                 }
                 match pair {
                     Some(pair) => {
@@ -206,14 +210,15 @@ impl BucketMirror {
                     None => batch.push(key, source.value_bytes),
                 }
             }
-            if batch.items.is_empty() && skipped.is_empty() {
+            if batch.items.is_empty() && skipped.is_empty() && missing.is_empty() {
                 break;
             }
             if follows_loss || self.overwrite {
                 self.marks().damaged.extend(batch.items.iter().cloned());
             }
             let weight = batch.weight();
-            let copy = self.clone().copy_unless_emptied(batch.items, doubted, skipped);
+            let sorted = CopiedBatch { pairs: skipped, missing, ..CopiedBatch::default() };
+            let copy = self.clone().copy_shared(batch.items, doubted, sorted);
             for ended in copies.begin(weight, copy).await {
                 found.add_batch(ended, &mut out)?;
             }
@@ -226,33 +231,82 @@ impl BucketMirror {
         Ok(found)
     }
 
-    /// Whether a listed key certainly has a value: its replicas agree, and it has more than delete markers.
+    /// Whether a listed key certainly has a value: its replicas agree, and its rule has no versions that a read would not return.
     fn shows_value(&self, listed: &KeyDigest) -> bool {
-        listed.digest.is_some() && !may_be_only_markers(&self.source_bucket, listed.value_bytes)
+        let rule = self.source_bucket.settings.rule;
+        listed.digest.is_some() && !matches!(rule, MergeRule::Consensus | MergeRule::LossyLww)
     }
 
-    /// Copies a batch, except for those `doubted` keys that may have a value only in the target.
-    async fn copy_unless_emptied(
+    /// Copies keys, except for the `doubted` ones that have a value in only one cluster. Adds the results to `batch`.
+    async fn copy_shared(
         self: Arc<Self>,
         mut keys: Vec<Key>,
-        doubted: Vec<Key>,
-        pairs: Vec<Pair>,
+        doubted: Vec<(Key, u64)>,
+        mut batch: CopiedBatch,
     ) -> CopiedBatch {
-        let mut batch = CopiedBatch::default();
+        let names = Vec::from_iter(doubted.iter().map(|(key, _)| key.clone()));
         let (ours, theirs) =
-            join(self.source.read(&doubted), self.copier.target.range.read(&doubted)).await;
-        for (key, (ours, theirs)) in doubted.into_iter().zip(ours.into_iter().zip(theirs)) {
+            join(self.source.read(&names), self.copier.target.range.read(&names)).await;
+        for ((key, value_bytes), (ours, theirs)) in
+            doubted.into_iter().zip(ours.into_iter().zip(theirs))
+        {
             let is_in_source = ours.is_ok_and(|it| has_value(&it.versions));
             let may_be_in_target = theirs.map_or(true, |it| has_value(&it.versions));
             match (is_in_source, may_be_in_target) {
                 (false, true) => batch.emptied.push(key),
                 (true, true) => batch.shared.push(key),
-                (_, false) => {}
+                (true, false) => batch.missing.push((key, value_bytes)),
+                (false, false) => {}
             }
         }
-        keys.retain(|key| batch.emptied.binary_search(key).is_err());
-        batch.pairs = self.copy_listed(keys, pairs).await;
+        batch.missing.sort_unstable();
+        keys.retain(|key| {
+            let is_missing = batch.missing.binary_search_by(|(other, _)| other.cmp(key)).is_ok();
+            !is_missing && batch.emptied.binary_search(key).is_err()
+        });
+        batch.pairs = self.copy_listed(keys, std::mem::take(&mut batch.pairs)).await;
         batch
+    }
+
+    /// Copies the keys that the target lacks, and merges their pairs into the saved ones.
+    async fn copy_missing(self: &Arc<Self>, missing: &mut KeyFile) -> io::Result<()> {
+        if missing.len() == 0 {
+            return Ok(());
+        }
+        let new = self.pairs.with_extension("new");
+        let mut saved = self.saved_pairs()?.peekable();
+        let mut out = BufWriter::new(create_state(&new)?);
+        let mut merge = |pairs: Vec<Pair>| {
+            pairs.iter().try_for_each(|pair| {
+                while let Some(earlier) = saved.next_if(|(key, _)| *key < pair.0) {
+                    write_pair(&mut out, &earlier)?;
+                }
+                write_pair(&mut out, pair)
+            })
+        };
+        let mut copies = InFlight::new();
+        for batch in missing.sized_batches()? {
+            let batch = batch?;
+            while !self.changes.queue().has_room_for_scan() {
+                sleep(RETRY_PAUSE).await;
+            }
+            let weight = batch.weight();
+            let copy = self.clone().copy_listed(batch.items, Vec::new());
+            for pairs in copies.begin(weight, copy).await {
+                merge(pairs)?;
+            }
+        }
+        while let Some(pairs) = copies.next().await {
+            merge(pairs)?;
+        }
+        saved.try_for_each(|pair| write_pair(&mut out, &pair))?;
+        out.into_inner()?;
+        fs::rename(new, &self.pairs)
+    }
+
+    fn saved_pairs(&self) -> io::Result<impl Iterator<Item = Pair> + use<>> {
+        let mut file = BufReader::new(File::open(&self.pairs)?);
+        Ok(std::iter::from_fn(move || read_pair(&mut file).ok()))
     }
 
     /// The next key of a listing, however long its cluster is unavailable. It waits while many keys have failed.
@@ -295,7 +349,7 @@ impl BucketMirror {
 
     /// Counts the keys that have a value only in the target, without those whose deletion or creation the source has reported during the
     /// scan. The total omits the keys that have only delete markers, or expire soon.
-    async fn count_deletes(&self, found: &mut TargetKeys) -> io::Result<Deletes> {
+    async fn count_deletes(&self, found: &mut FoundKeys) -> io::Result<Deletes> {
         let listed_ms = self.changes.now_ms();
         while self.changes.queue().read_through_ms() <= listed_ms {
             sleep(RETRY_PAUSE).await;

@@ -127,7 +127,7 @@ impl KeyWrite<'_> {
                         continue;
                     }
                     plan = match current {
-                        Some(current) => self.plan_newer(&intact, current).await?,
+                        Some(current) => self.plan_newer(&intact, current, &found).await?,
                         None if wanted[0].is_marker => return Ok(Done::Kept),
                         None if has_undeleted => return Ok(self.done()),
                         None => match self.undelete(&wanted[0]).await? {
@@ -156,8 +156,13 @@ impl KeyWrite<'_> {
     }
 
     /// Only adds the versions that are newer than the target's current one.
-    async fn plan_newer<'v>(&self, wanted: &[&'v Value], current: &Value) -> Outcome<Plan<'v>> {
-        let appends = self.newer_than(wanted, current).await?.unwrap_or_default();
+    async fn plan_newer<'v>(
+        &self,
+        wanted: &[&'v Value],
+        current: &Value,
+        found: &[Value],
+    ) -> Outcome<Plan<'v>> {
+        let appends = self.newer_than(wanted, current, found).await?.unwrap_or_default();
         let mut plan = Plan { appends, ..Plan::default() };
         self.put_newest_first(&mut plan, None).await?;
         Ok(plan)
@@ -166,13 +171,13 @@ impl KeyWrite<'_> {
     /// Completes a [`KeyWrite::plan_newer`] that was interrupted after its newest version. Returns whether versions were missing beneath it.
     async fn fill_gap(&mut self, wanted: &[&Value], found: &[Value]) -> Outcome<bool> {
         let [newest, beneath, ..] = found else { return Ok(false) };
-        let Some(newer) = self.newer_than(wanted, newest).await? else { return Ok(false) };
+        let Some(newer) = self.newer_than(wanted, newest, found).await? else { return Ok(false) };
         let (same, older) = (wanted[newer.len()], &wanted[newer.len() + 1..]);
         // An insertion changes the newest version's revision, which applications may know if that is the original.
-        if same.dot == newest.dot || newest.is_marker || newest.is_null {
+        if same.dot == newest.dot || newest.is_marker {
             return Ok(false);
         }
-        let insertions = self.newer_than(older, beneath).await?.unwrap_or_default();
+        let insertions = self.newer_than(older, beneath, found).await?.unwrap_or_default();
         if insertions.is_empty() || !self.can_insert().await? {
             return Ok(false);
         }
@@ -182,19 +187,21 @@ impl KeyWrite<'_> {
     }
 
     /// The wanted versions above one of the target, the oldest first. `None` if that one is not wanted, or if a null version is among them,
-    /// which would replace another.
+    /// which would replace one of the `found` versions.
     async fn newer_than<'v>(
         &self,
         wanted: &[&'v Value],
         there: &Value,
+        found: &[Value],
     ) -> Outcome<Option<Vec<&'v Value>>> {
+        let has_null = found.iter().any(|it| it.is_null);
         let mut newer = Vec::new();
         for version in wanted {
             if self.comparison().holds(version, there).await.map_err(|it| self.unread(it))? {
                 newer.reverse();
                 return Ok(Some(newer));
             }
-            if version.is_null {
+            if version.is_null && has_null {
                 break;
             }
             newer.push(*version);
