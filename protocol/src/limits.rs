@@ -12,6 +12,10 @@ pub const STORED_BUCKET_NAME_BYTES: usize = BUCKET_NAME_BYTES + 1 + 20;
 /// Largest value stored inside its record, which every replica holds in memory and logs as a whole. Larger values are erasure-coded.
 pub const INLINE_VALUE_BYTES: usize = 1024 * 1024;
 
+/// The limits to which a bucket can lower [`INLINE_VALUE_BYTES`]. Six fragment files of a smaller value take as much space as three copies.
+pub const BUCKET_INLINE_BYTES: std::ops::RangeInclusive<u32> =
+    128 * 1024..=INLINE_VALUE_BYTES as u32;
+
 /// Total bytes of a value's content type and tags. Small, because every copy of the record includes them.
 pub const DESCRIPTION_BYTES: usize = 4 * 1024;
 

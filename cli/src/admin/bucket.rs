@@ -97,6 +97,7 @@ Examples:
   kv bucket set shop -r 1 -w 2
   kv bucket set shop -w 3
   kv bucket set notes --versioning enabled
+  kv bucket set photos --erasure-code-over 256KiB
   kv bucket set sessions --ttl never          existing values keep their expiry time
 ";
 
@@ -136,6 +137,15 @@ fn n_parser() -> impl TypedValueParser<Value = u8> {
     clap::value_parser!(u8).range(1..=i64::from(limits::COPIES))
 }
 
+fn inline_bytes(text: &str) -> Result<u32, &'static str> {
+    let in_unit =
+        |unit, bytes: u32| text.strip_suffix(unit)?.parse::<u32>().ok()?.checked_mul(bytes);
+    let bytes = in_unit("KiB", 1 << 10).or(in_unit("MiB", 1 << 20));
+    bytes
+        .filter(|bytes| limits::BUCKET_INLINE_BYTES.contains(bytes))
+        .ok_or("write a whole number and a unit, from 128KiB to 1MiB")
+}
+
 /// Arguments of `kv bucket create` and `kv bucket set`.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct SettingsArguments {
@@ -153,6 +163,9 @@ pub(crate) struct SettingsArguments {
     /// Keep the values that puts and deletes replace; needs the rule consensus
     #[arg(long, value_name = "STATE", value_parser = versioning_parser())]
     pub(crate) versioning: Option<Versioning>,
+    /// Erasure-code values over this size, from 128KiB to 1MiB; needs the rule consensus [default: 1MiB]
+    #[arg(long, value_name = "SIZE", value_parser = inline_bytes)]
+    pub(crate) erasure_code_over: Option<u32>,
     #[command(flatten)]
     pub(crate) connection: ConnectionArguments,
 }
@@ -432,7 +445,14 @@ fn changed(known: BucketSettings, options: &SettingsArguments) -> BucketSettings
         None => known.ttl_ms,
         Some(ttl) => Some(ttl.as_millis() as u64).filter(|ttl_ms| *ttl_ms > 0),
     };
-    BucketSettings { r: options.r.or(known.r), w: options.w.or(known.w), ttl_ms, ..known }
+    let inline_bytes = options.erasure_code_over.or(known.inline_bytes);
+    BucketSettings {
+        r: options.r.or(known.r),
+        w: options.w.or(known.w),
+        ttl_ms,
+        inline_bytes,
+        ..known
+    }
 }
 
 fn one(client: &Client, buckets: &[Bucket], output: Output) -> Outcome<ExitCode> {
@@ -472,12 +492,7 @@ fn all(topology: &Topology, buckets: &[Bucket], output: Output) -> Outcome<ExitC
         };
         table.row(vec![
             style.name(bucket.name.as_str()),
-            match bucket.settings.versioning() {
-                Versioning::Off => bucket.settings.rule.name().to_owned(),
-                versioning => {
-                    format!("{}, versioning {}", bucket.settings.rule.name(), versioning.name())
-                }
-            },
+            rule_text(&bucket.settings),
             n.map_or_else(|| "?".to_owned(), |n| n.to_string()),
             quorum(bucket.settings.r),
             quorum(bucket.settings.w),
@@ -486,6 +501,18 @@ fn all(topology: &Topology, buckets: &[Bucket], output: Output) -> Outcome<ExitC
     }
     output.table(&table)?;
     Ok(ExitCode::Success)
+}
+
+/// The merge rule, with the settings that only `consensus` has.
+fn rule_text(settings: &BucketSettings) -> String {
+    let mut text = settings.rule.name().to_owned();
+    if settings.versioning() != Versioning::Off {
+        text += &format!(", versioning {}", settings.versioning().name());
+    }
+    if settings.inline_limit() < limits::INLINE_VALUE_BYTES {
+        text += &format!(", erasure-coded over {} KiB", settings.inline_limit() >> 10);
+    }
+    text
 }
 
 /// Formats a time to live in the largest unit that divides it exactly.
@@ -516,6 +543,7 @@ fn bucket_json(bucket: &Bucket, topology: &Topology) -> Value {
         "w": settings.w,
         "ttl_ms": settings.ttl_ms,
         "versioning": settings.versioning().name(),
+        "erasure_code_over_bytes": settings.inline_limit(),
     })
 }
 

@@ -95,7 +95,8 @@ pub(super) async fn delete(target: &Client, name: BucketName) -> Outcome<()> {
     deleted.await.map_err(|error| failed(&doing, &error, target))
 }
 
-/// The settings of an existing bucket, with the default TTL and the versioning of another. It keeps its replication factor and its quorums.
+/// The settings of an existing bucket, with the default TTL and the versioning of another. It keeps how it stores values: its replication
+/// factor, its quorums and its limit for erasure coding.
 pub(super) fn updated(held: BucketSettings, wanted: &BucketSettings) -> BucketSettings {
     let settings = BucketSettings { ttl_ms: wanted.ttl_ms, ..held };
     match wanted.versioning() {

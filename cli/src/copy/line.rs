@@ -71,6 +71,8 @@ struct Described {
     ttl_ms: Option<u64>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     versioning: Option<String>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    erasure_code_over_bytes: Option<u32>,
 }
 
 /// Any line after the header: a value, a piece or the trailer.
@@ -229,6 +231,7 @@ pub(crate) fn head(buckets: &[Bucket]) -> String {
         r: bucket.settings.r,
         w: bucket.settings.w,
         ttl_ms: bucket.settings.ttl_ms,
+        erasure_code_over_bytes: bucket.settings.inline_bytes,
         versioning: Some(bucket.settings.versioning())
             .filter(|it| *it != Versioning::Off)
             .map(|it| it.name().into()),
@@ -278,12 +281,12 @@ fn bucket(described: Described) -> Result<Bucket, String> {
     let rule = MergeRule::ALL.into_iter().find(|rule| rule.name() == described.rule);
     let rule =
         rule.ok_or_else(|| format!("no merge rule is called {}", excerpt(&described.rule)))?;
-    let Described { class, r, w, ttl_ms, .. } = described;
+    let Described { class, r, w, ttl_ms, erasure_code_over_bytes: inline_bytes, .. } = described;
     let class = ClassId(class);
     let versioning = described.versioning.map(|it| {
         Versioning::named(&it).ok_or_else(|| format!("versioning cannot be {}", excerpt(&it)))
     });
-    let settings = BucketSettings { class, rule, r, w, ttl_ms, ..Default::default() };
+    let settings = BucketSettings { class, rule, r, w, ttl_ms, inline_bytes, ..Default::default() };
     Ok(Bucket {
         name,
         settings: versioning

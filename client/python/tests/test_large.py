@@ -217,6 +217,24 @@ def test_values_of_any_size_round_trip_from_every_source(tmp_path: Path) -> None
     assert store.open == {}
 
 
+def test_a_bucket_can_lower_the_size_above_which_values_are_uploaded() -> None:
+    store = Store()
+
+    async def main() -> None:
+        node = Node(store.answer)
+        node.features = messages.LARGE_VALUES | messages.REDUNDANCY | messages.CONSENSUS
+        settings = messages.BucketSettings(rule=messages.MergeRule.CONSENSUS, inline_bytes=4)
+        node.buckets += (messages.BucketDescription("photos", settings),)
+        async with node.running(), await aio.connect(node.endpoint) as client:
+            await client.bucket("photos").put(b"small", content(4))
+            await client.bucket("photos").put(b"large", content(5))
+            await client.bucket().put(b"other", content(5))
+
+    asyncio.run(main())
+    assert [put.key for put in asked_for(store, messages.Put)] == [b"small", b"other"]
+    assert [begin.key for begin in asked_for(store, messages.BeginUpload)] == [b"large"]
+
+
 def test_a_file_is_read_from_where_it_stands_and_one_for_text_is_refused(tmp_path: Path) -> None:
     film = tmp_path / "film"
     film.write_bytes(content(100))

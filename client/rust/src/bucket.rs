@@ -34,6 +34,19 @@ impl Bucket {
         &self.name
     }
 
+    /// The largest value that a put stores without erasure coding, by the bucket's settings as the client last read them.
+    pub fn inline_bytes(&self) -> usize {
+        let most = self.client.shared.cut.inline_bytes;
+        let topology = self.client.topology();
+        topology.buckets.get(&self.name.plain()).map_or(most, |it| it.inline_limit().min(most))
+    }
+
+    /// Whether a put erasure-codes a value of this length. Small values need no look at the settings.
+    fn is_large(&self, length: usize) -> bool {
+        let least = *kvorum_protocol::limits::BUCKET_INLINE_BYTES.start() as usize;
+        length > least.min(self.client.shared.cut.inline_bytes) && length > self.inline_bytes()
+    }
+
     /// Stores a value of any size. Without a context, it replaces the versions that the coordinator holds.
     pub fn put(&self, key: impl Into<Bytes>, value: impl Into<Bytes>) -> PutRequest {
         PutRequest {
@@ -406,7 +419,7 @@ impl PutRequest {
 
     /// Whether the value needs a multipart upload.
     pub(crate) fn is_large(&self) -> bool {
-        self.value.len() > self.bucket.client.shared.cut.inline_bytes
+        self.bucket.is_large(self.value.len())
     }
 
     pub(crate) fn ready(self) -> Result<Ready<PutDone>, OperationError> {
@@ -478,7 +491,7 @@ impl GetRequest {
             Some(session) => ready.send_in(session).await,
             None => ready.send().await,
         };
-        // With versioning, a small value may be stored like a large one. Callers should not have to know that.
+        // With versioning or a lower limit of its bucket, a small value may be stored like a large one. Callers should not have to know that.
         let inline_bytes = self.bucket.client.shared.cut.inline_bytes as u64;
         let is_small = |read: &GetDone| matches!(&read.values[..], [it] if is_large(it) && it.size() <= inline_bytes);
         let is_consensus = || self.bucket.client.topology().is_consensus(&self.bucket.name);

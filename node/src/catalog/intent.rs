@@ -272,6 +272,7 @@ pub(crate) fn changed_settings(
         settings = settings.with_versioning(state.versioning);
         check_versioning(held.versioning(), &settings)?;
     }
+    settings.inline_bytes = wanted.inline_bytes.or(held.inline_bytes);
     if settings.surplus.is_empty() {
         settings.surplus = held.surplus.clone();
     }
@@ -318,6 +319,12 @@ fn check_settings(settings: &BucketSettings) -> Result<(), RequestError> {
     }
     if !fits(settings.w) {
         return Err(invalid(ArgumentKind::WriteQuorum));
+    }
+    // Only in such buckets do all clients read a small value that has fragments like any other.
+    if let Some(bytes) = settings.inline_bytes
+        && !(settings.rule == MergeRule::Consensus && bounds::BUCKET_INLINE_BYTES.contains(&bytes))
+    {
+        return Err(invalid(ArgumentKind::InlineBytes));
     }
     // CRDT operations carry no expiry, so a CRDT bucket cannot have a TTL.
     if settings.ttl_ms.is_some() && settings.rule.is_mergeable() {

@@ -587,6 +587,9 @@ crate::wire_enum! {
         /// A time to live or versioning for a bucket of the S3 gateways' own records.
         #[error("this bucket holds the S3 gateways' records, which must not expire or keep versions")]
         36 = S3State,
+        /// A limit for inline values that is out of range, or in a bucket of another rule.
+        #[error("the limit for values without erasure coding needs the rule consensus, and 128 KiB to 1 MiB")]
+        37 = InlineBytes,
     } else {
         /// A kind that a later version added.
         #[error("argument {0}")]

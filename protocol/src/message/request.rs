@@ -607,6 +607,9 @@ pub struct BucketSettings {
     pub state: Option<BucketState>,
     /// The revision of these settings, if they come from a catalog. A change that names one applies only if it is still the newest.
     pub revision: Option<BucketRevision>,
+    /// The largest value that clients store without erasure coding, within [`limits::BUCKET_INLINE_BYTES`]. It needs the rule `consensus`.
+    /// `None` means the highest limit, and in a change of settings keeps it as it is.
+    pub inline_bytes: Option<u32>,
     /// Settings of a later version.
     pub surplus: Surplus,
 }
@@ -634,6 +637,11 @@ impl BucketSettings {
     /// Whether writes keep the values that they replace.
     pub fn versioning(&self) -> Versioning {
         self.state.unwrap_or_default().versioning
+    }
+
+    /// The largest value that clients store without erasure coding.
+    pub fn inline_limit(&self) -> usize {
+        self.inline_bytes.map_or(limits::INLINE_VALUE_BYTES, |bytes| bytes as usize)
     }
 
     /// As in [`BucketState::is_deleted`].
@@ -681,9 +689,11 @@ impl BucketSettings {
 
 impl Wire for BucketSettings {
     fn write(&self, writer: &mut Writer<'_>) {
-        let names_revision = self.revision.is_some() || !self.surplus.is_empty();
+        let names_inline = self.inline_bytes.is_some() || !self.surplus.is_empty();
+        let names_revision = self.revision.is_some() || names_inline;
         let names_state = self.state.is_some() || names_revision;
-        writer.array(5 + u32::from(names_state) + u32::from(names_revision) + self.surplus.count());
+        let named = u32::from(names_state) + u32::from(names_revision) + u32::from(names_inline);
+        writer.array(5 + named + self.surplus.count());
         self.class.write(writer);
         self.rule.write(writer);
         self.r.write(writer);
@@ -694,6 +704,9 @@ impl Wire for BucketSettings {
         }
         if names_revision {
             self.revision.write(writer);
+        }
+        if names_inline {
+            self.inline_bytes.write(writer);
         }
         writer.encoded(self.surplus.encoded());
     }
@@ -707,8 +720,9 @@ impl Wire for BucketSettings {
         let ttl_ms = reader.field(&mut fields)?;
         let state = reader.field_or(&mut fields, || None)?;
         let revision = reader.field_or(&mut fields, || None)?;
+        let inline_bytes = reader.field_or(&mut fields, || None)?;
         let surplus = reader.close_keeping(fields)?;
-        Ok(BucketSettings { class, rule, r, w, ttl_ms, state, revision, surplus })
+        Ok(BucketSettings { class, rule, r, w, ttl_ms, state, revision, inline_bytes, surplus })
     }
 }
 

@@ -239,6 +239,7 @@ pub(crate) fn bucket_settings() -> Bucket {
         w: Some(3),
         state: Some(versions::STATE),
         revision: Some(BUCKET_REVISION),
+        inline_bytes: Some(256 << 10),
         ..BucketSettings::default()
     };
     Bucket { name: bucket(), settings }

@@ -210,10 +210,10 @@ const APPENDED: &[(&str, u32)] = &[
     ("uploads-request", 2),
     ("list-response", 2),
     ("conflicts-response", 2),
-    ("bucket-create-request", 3),
-    ("bucket-set-request", 3),
-    ("bucket-create-consensus-request", 3),
-    ("buckets-response", 3),
+    ("bucket-create-request", 4),
+    ("bucket-set-request", 4),
+    ("bucket-create-consensus-request", 4),
+    ("buckets-response", 4),
     ("token-create-request", 2),
     ("tokens-response", 2),
     ("cluster-response", 2),
@@ -270,7 +270,8 @@ fn stored_formats() -> Vec<(&'static str, Vec<u8>)> {
     let (mut record, mut doubted) = (Vec::new(), Vec::new());
     samples::record().encode(&mut record);
     Record { in_doubt: true, ..samples::record() }.encode(&mut doubted);
-    let gossiped = BucketSettings { revision: None, ..samples::bucket_settings().settings };
+    let agreed = BucketSettings { inline_bytes: None, ..samples::bucket_settings().settings };
+    let gossiped = BucketSettings { revision: None, ..agreed.clone() };
     let mut fenced = samples::versions::version_set();
     fenced.set_bucket_revision(300);
     let mut with_generation = samples::record_key();
@@ -294,7 +295,8 @@ fn stored_formats() -> Vec<(&'static str, Vec<u8>)> {
             BucketSettings { state: None, ..gossiped.clone() }.to_bytes().to_vec(),
         ),
         ("bucket-settings-2", gossiped.to_bytes().to_vec()),
-        ("bucket-settings-3", samples::bucket_settings().settings.to_bytes().to_vec()),
+        ("bucket-settings-3", agreed.to_bytes().to_vec()),
+        ("bucket-settings-4", samples::bucket_settings().settings.to_bytes().to_vec()),
         ("token-scope-1", encode(&samples::versions::scope()).to_vec()),
         ("token-terms-2", encode(&samples::token_terms()).to_vec()),
         ("stamped-value-1", samples::stamped().encode().to_vec()),
@@ -482,8 +484,11 @@ fn an_older_node_reports_no_floor() {
 }
 
 #[test]
-fn a_release_without_the_catalog_reports_no_revision() {
+fn older_releases_report_fewer_bucket_settings() {
     let mut bucket = samples::bucket_settings();
+    bucket.settings.inline_bytes = None;
+    let listed = Response::Buckets(Buckets { buckets: vec![bucket.clone()] });
+    assert_eq!(decode_older::<Response>("buckets-response-3"), listed);
     bucket.settings.revision = None;
     let listed = Response::Buckets(Buckets { buckets: vec![bucket] });
     assert_eq!(decode_older::<Response>("buckets-response-2"), listed);
@@ -593,6 +598,7 @@ fn downgrade_request(request: &mut Request) {
         Request::Get(get) => get.about_only = false,
         Request::BucketCreate(set) | Request::BucketSet(set) => {
             (set.bucket.settings.state, set.bucket.settings.revision) = (None, None);
+            set.bucket.settings.inline_bytes = None;
         }
         Request::TokenCreate(create) => create.scope = Default::default(),
         Request::InSession { request, .. } => downgrade_request(request),

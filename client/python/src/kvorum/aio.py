@@ -445,7 +445,7 @@ class Bucket(Generic[Data]):
         request = messages.Put(
             self.name, *data, replaces, options, expires_at_ms, ttl_ms, described(content_type, tags)
         )
-        if len(request.value) <= upload.INLINE_BYTES:
+        if len(request.value) <= upload.inline_bytes(self._core, self.name):
             with contextlib.suppress(errors.NeedsUpload):
                 return await self._call(request, messages.PutDone, deadline, session)
         return await upload.store(self._core, request, request.value, deadline, session)

@@ -431,6 +431,8 @@ class BucketSettings:
     state: BucketState | None = None
     revision: BucketRevision | None = dataclasses.field(default=None, compare=False)
     """Set by the cluster. A change that names a revision applies only if it is still the newest."""
+    inline_bytes: int | None = dataclasses.field(default=None, metadata={"omitted": True})
+    """Puts erasure-code longer values. From 128 KiB to 1 MiB, with the rule ``CONSENSUS``. In a change, ``None`` keeps it."""
 
     def with_versioning(self, versioning: Versioning = Versioning.ENABLED) -> BucketSettings:
         """A copy with this versioning, which needs the rule ``CONSENSUS``."""

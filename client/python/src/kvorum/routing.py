@@ -121,6 +121,11 @@ class Topology:
         """Whether the node that gave this topology reaches most of the members."""
         return 2 * sum(node.up for node in self.nodes.values()) > len(self.nodes)
 
+    def inline_bytes(self, bucket: str) -> int | None:
+        """The length above which a bucket's values are erasure-coded, if it has its own."""
+        settings = self.buckets.get(_plain(bucket))
+        return settings.inline_bytes if settings else None
+
     def is_consensus(self, bucket: str) -> bool:
         """Whether a bucket has the rule ``consensus``, so that its values have revisions."""
         settings = self.buckets.get(_plain(bucket))

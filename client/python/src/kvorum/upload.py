@@ -68,6 +68,11 @@ _FATAL = (NoSuchBucket, NoSuchUpload, NotAllowed, Unauthenticated, Forbidden)
 T = TypeVar("T")
 
 
+def inline_bytes(core: Cluster, bucket: str) -> int:
+    """The largest value that a put stores in its record."""
+    return min(core.topology.inline_bytes(bucket) or INLINE_BYTES, INLINE_BYTES)
+
+
 async def store(
     core: Cluster,
     put: messages.Put,
@@ -79,8 +84,9 @@ async def store(
     """Runs a put whose value is read from ``given``."""
     source = await asyncio.to_thread(Source, given)
     try:
-        value = await source.read(0, INLINE_BYTES + 1)
-        if len(value) <= INLINE_BYTES:
+        limit = inline_bytes(core, put.bucket)
+        value = await source.read(0, limit + 1)
+        if len(value) <= limit:
             with contextlib.suppress(NeedsUpload):
                 return await core.call(dataclasses.replace(put, value=value), messages.PutDone, deadline, session)
             # The key may remember the refusal under the first id.

@@ -119,8 +119,12 @@ def take_uint(raw: Any) -> int:
 
 
 def put_fields(value: Any) -> list[Any]:
-    """The fields of a message in their order."""
-    return [put(getattr(value, name)) for name, put, _, _ in _plan(type(value))]
+    """The fields of a message in their order. A last field with the metadata ``omitted`` is left out if it is ``None``."""
+    plan = _plan(type(value))
+    fields = [put(getattr(value, name)) for name, put, _, _ in plan]
+    if fields and fields[-1] is None and value.__dataclass_fields__[plan[-1][0]].metadata.get("omitted"):
+        fields.pop()
+    return fields
 
 
 def take_fields(kind: type, raw: list[Any]) -> Any:

@@ -185,7 +185,7 @@ impl PutFromRequest {
         if self.source.exceeds(kvorum_protocol::limits::PARTS as u64 * u64::from(cut.part_bytes)) {
             return Err(PutError::TooLarge);
         }
-        let inline_bytes = cut.inline_bytes;
+        let inline_bytes = self.bucket.inline_bytes();
         let head = self.source.head(inline_bytes + 1).await?;
         if head.len() <= inline_bytes {
             return Ok(self.small(head).run(session).await?);

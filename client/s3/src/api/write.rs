@@ -2,7 +2,6 @@
 
 use bytes::{Bytes, BytesMut};
 use kvorum_client::Bucket;
-use kvorum_protocol::limits::INLINE_VALUE_BYTES;
 use kvorum_protocol::message::GetValue;
 use kvorum_protocol::{About, Actor, Context, Dot, Key, Part, Versioning};
 use s3s::dto;
@@ -110,12 +109,13 @@ impl Target {
     }
 
     async fn try_store(&self, call: &Call, mut content: Content, about: About) -> S3Result<Stored> {
-        let mut is_large = content.announced.is_some_and(|it| it > INLINE_VALUE_BYTES as u64);
+        let inline_bytes = self.bucket.keys.inline_bytes();
+        let mut is_large = content.announced.is_some_and(|it| it > inline_bytes as u64);
         let expected_bytes = if is_large { 0 } else { content.announced.unwrap_or(0) };
         let mut head = BytesMut::with_capacity(expected_bytes as usize);
         while !is_large && let Some(bytes) = content.next().await? {
             head.extend_from_slice(&bytes);
-            is_large = head.len() > INLINE_VALUE_BYTES;
+            is_large = head.len() > inline_bytes;
         }
         let mut abort = AbortOnDrop { upload: None, may_be_finished: false };
         let (verified, payload) = if is_large {

@@ -14,6 +14,7 @@ pub(crate) fn requests() -> [Request; 2] {
         rule: MergeRule::Consensus,
         state: Some(super::versions::STATE),
         revision: Some(super::BUCKET_REVISION),
+        inline_bytes: Some(256 << 10),
         ..BucketSettings::default()
     };
     let replaces = Replaces::Revision { revision: 300 };
