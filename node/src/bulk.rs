@@ -55,6 +55,7 @@ use crate::bulk::request::write::{SealAll, StorePiece};
 use crate::bulk::task::{Holders, Outcome, Progress, Question, Task, Turn, UNAWAITED, is_current};
 use crate::engine::planted::Planted;
 use crate::engine::{ClientId, ClusterView, Input, UploadQuery, Verdict};
+use crate::epoch::CatalogPhase;
 use crate::limits;
 
 /// Settings.
@@ -167,6 +168,8 @@ pub enum BulkInput {
     FullySynced(u64),
     /// The store has begun a rebuild. The lost records may include hints, so the disk counts as new again.
     RecordsLost,
+    /// The disk has failed a test write. Repeated while that lasts, because nodes avoid a holder only for [`BulkOptions::avoid_ms`].
+    DiskFault,
     /// The store has replaced or deleted a large value.
     Replaced {
         /// The hash of its key.
@@ -256,6 +259,17 @@ impl From<FragmentCount> for Input {
     }
 }
 
+/// What the maintenance of a node's large values takes.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct Upkeep {
+    /// Approximate bytes of memory for the list of this node's fragments.
+    pub inventory_bytes: u64,
+    /// The uploads that no visit has found in place since their last change. A restart must visit them.
+    pub unsettled: u64,
+    /// The visits since the start.
+    pub visits: u64,
+}
+
 /// Deterministic random numbers: the hash of the seed and a counter.
 #[derive(Clone, Debug)]
 struct Draws {
@@ -293,8 +307,8 @@ enum Origin {
     },
     /// Another task.
     Task(u64),
-    /// The maintenance round.
-    Round,
+    /// The maintenance round, which visits this upload.
+    Round(UploadName),
     /// The monitor, whose comparisons record their own outcome.
     Monitor,
 }
@@ -325,6 +339,7 @@ pub struct Bulk {
     /// Sum of the running tasks' `bytes`.
     bytes: usize,
     round: Round,
+    visits: u64,
     monitor: Monitor,
     startup: Startup,
     record_losses: u64,
@@ -388,6 +403,7 @@ impl Bulk {
             alarms: BTreeSet::new(),
             bytes: 0,
             round,
+            visits: 0,
             monitor: Monitor::default(),
             startup,
             record_losses: 0,
@@ -465,6 +481,23 @@ impl Bulk {
             known: visited.known + settled.known,
             counted: visited.counted + settled.counted,
         }
+    }
+
+    /// Figures for metrics and the memory limit.
+    pub fn upkeep(&self) -> Upkeep {
+        let inventory = self.holder.inventory();
+        Upkeep {
+            inventory_bytes: inventory.memory_bytes(),
+            unsettled: inventory.due() as u64,
+            visits: self.visits,
+        }
+    }
+
+    /// Whether to [split](kvorum_store::FragmentDirectory::split) the directory of the fragments. Earlier releases would not find them
+    /// afterwards, but none of those can run in a cluster that has a catalog.
+    pub fn needs_subdirectories(&self) -> bool {
+        self.view.epoch.catalog != CatalogPhase::Absent
+            && self.holder.inventory().fragments() >= limits::FLAT_FRAGMENTS
     }
 
     /// The uploads that need no visit as long as their other holders have the same placement.
@@ -550,6 +583,10 @@ impl Bulk {
             }
             BulkInput::FullySynced(number) => self.startup.end_full_sync(number),
             BulkInput::RecordsLost => self.handle_lost_records(),
+            BulkInput::DiskFault => {
+                self.warned_ns = 0;
+                self.warn_peers(now);
+            }
             BulkInput::Replaced { key, upload, partitions } => {
                 self.announce_replaced(UploadName { key, upload }, &partitions);
             }
@@ -564,10 +601,13 @@ impl Bulk {
         }
         self.monitor(now);
         let is_changing = !self.view.epoch.is_settled();
-        if let Some(visit) = self.round.next(now, self.options.round_ms, is_changing, &self.holder)
-        {
+        // A visit may end at once, so the number per input is limited too.
+        for _ in 0..self.round.most_visits() {
+            let next = self.round.next(now, self.options.round_ms, is_changing, &self.holder);
+            let Some(visit) = next else { break };
+            self.visits += 1;
             let task = VisitUpload::new(visit, self.view.epoch.number);
-            self.start(now, Origin::Round, 0, Box::new(task), 0);
+            self.start(now, Origin::Round(visit.upload), 0, Box::new(task), 0);
         }
         let scrubbed = self.holder.maintain(now, &self.options);
         for (job, what) in scrubbed.into_iter().chain(self.holder.remove_dropped()) {
@@ -681,9 +721,7 @@ impl Bulk {
             {
                 self.warn_peers(now);
             }
-            FragmentDone::Listed { stamp, ref names } => {
-                self.handle_listing(now, stamp, names.as_deref());
-            }
+            FragmentDone::Listed(ref listing) => self.handle_listing(now, listing),
             _ => {}
         }
         // These new fragments may have been placed under an earlier layout, and may have to migrate.
@@ -999,7 +1037,10 @@ impl Bulk {
             None if progress == Progress::Waiting => {}
             None => match origin {
                 Origin::Task(parent) => self.turn(now, parent, Event::ChildEnded),
-                Origin::Round => self.round.finish_visit(),
+                Origin::Round(upload) => {
+                    self.round.finish_visit(upload);
+                    self.holder.unsettled_mut().end_visit(upload);
+                }
                 Origin::Monitor => {}
                 Origin::Client { .. } => unreachable!("a request ends with an answer"),
             },

@@ -100,6 +100,8 @@ pub struct PathsConfig {
     pub log: PathBuf,
     /// The index: can be rebuilt from the log.
     pub index: PathBuf,
+    /// The fragments of large values; `None` for a subdirectory of the log's.
+    pub fragments: Option<PathBuf>,
 }
 
 /// Memory and disk limits of the store.
@@ -235,6 +237,7 @@ impl Default for PathsConfig {
             context_keys: "context.keys".into(),
             log: "log".into(),
             index: "index".into(),
+            fragments: None,
         }
     }
 }

@@ -365,10 +365,10 @@ pub const ROUND_MS: u64 = 60_000;
 pub const URGENT_PASSES_PER_ROUND: u64 = 30;
 
 /// The duration of the slow pass over all large values, in milliseconds. The next two limits make it shorter for few, and longer for many.
-pub const SLOW_PASS_MS: u64 = 24 * 60 * 60 * 1_000;
+pub const SLOW_PASS_MS: u64 = 7 * 24 * 60 * 60 * 1_000;
 
 /// The slow pass makes at least this many visits in that time: one a minute.
-pub const SLOW_PASS_VISITS: u64 = 24 * 60;
+pub const SLOW_PASS_VISITS: u64 = 7 * 24 * 60;
 
 /// The shortest pause between two visits of the slow pass, in milliseconds. It then takes about 2 % of a core.
 pub const SLOW_VISIT_MS: u64 = 100;
@@ -433,6 +433,15 @@ pub const AGAIN_MS: u64 = 250;
 
 /// Surveys of the holders per visit: before the work, after it to find spares, and to confirm completion.
 pub const TEND_LOOKS: u32 = 3;
+
+/// Maintenance visits that a node runs at once. Each mostly waits for other nodes.
+pub const CONCURRENT_VISITS: usize = 16;
+
+/// Those of them that may reconstruct or migrate fragments. Each takes 8 MiB of [`BULK_BYTES`] at most, and clients need the rest.
+pub const CONCURRENT_REPAIRS: usize = 4;
+
+/// The number of fragments from which a node uses subdirectories. The smallest ext4 directories end at 78,000 such names.
+pub const FLAT_FRAGMENTS: usize = 10_000;
 
 /// Queued requests for maintenance visits. Further ones are left to the regular rounds.
 pub const ORDERED_UPLOADS: usize = 64;

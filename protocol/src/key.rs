@@ -1,5 +1,6 @@
 //! Buckets, keys, and the record that a store keeps for one key.
 
+mod head;
 mod small_bytes;
 
 use std::borrow::Cow;
@@ -12,6 +13,7 @@ use kvorum_ring::hash::GENERATION_MARK;
 use kvorum_ring::{ClassId, KeyHash, NodeId, PartitionCount, PartitionId};
 
 use crate::codec::{DecodeError, Invalid, Reader, Surplus, Wire, Writer};
+pub use crate::key::head::{EncodedHead, SetHead};
 use crate::key::small_bytes::SmallBytes;
 use crate::limits;
 use crate::version::{EncodedSet, Mark};
@@ -421,21 +423,31 @@ impl Record {
 
     /// Appends the encoding to `out`.
     pub fn encode(&self, out: &mut Vec<u8>) {
+        self.encode_start(out);
+        let mut writer = Writer::new(out);
+        self.set.write(&mut writer);
+        self.encode_end(&mut writer);
+    }
+
+    /// How many of `spare` and `in_doubt` are encoded. Trailing defaults are omitted.
+    fn encoded_flags(&self) -> u32 {
+        if self.in_doubt || self.surplus.count() > 0 { 2 } else { u32::from(self.spare) }
+    }
+
+    /// Appends what precedes the set.
+    fn encode_start(&self, out: &mut Vec<u8>) {
         out.push(RECORD_FORMAT);
         let mut writer = Writer::new(out);
-        let names_doubt = self.in_doubt || self.surplus.count() > 0;
-        let names_spare = self.spare || names_doubt;
-        let named = u32::from(names_spare) + u32::from(names_doubt);
-        writer.array(4 + named + self.surplus.count());
+        writer.array(4 + self.encoded_flags() + self.surplus.count());
         self.key.write(&mut writer);
-        self.set.write(&mut writer);
-        self.mark.write(&mut writer);
-        self.hinted_for.write(&mut writer);
-        if names_spare {
-            self.spare.write(&mut writer);
-        }
-        if names_doubt {
-            self.in_doubt.write(&mut writer);
+    }
+
+    /// Appends what follows the set.
+    fn encode_end(&self, writer: &mut Writer<'_>) {
+        self.mark.write(writer);
+        self.hinted_for.write(writer);
+        for flag in &[self.spare, self.in_doubt][..self.encoded_flags() as usize] {
+            flag.write(writer);
         }
         writer.encoded(self.surplus.encoded());
     }

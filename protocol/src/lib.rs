@@ -35,7 +35,7 @@ pub use about::{ACL_TAG, About, Description, Tag};
 pub use access::{AccessToken, Grant, Rights, ShownToken, TokenDigest, TokenId, TokenName};
 pub use certificate::CertificateFault;
 pub use context::{Context, ContextError, ContextKeys};
-pub use key::{BucketName, Key, Record, RecordKey, S3_STATE_BUCKETS, Space};
+pub use key::{BucketName, Key, Record, RecordKey, S3_STATE_BUCKETS, SetHead, Space};
 pub use large::{Coding, ContentHash, Large, Manifest, Part, PartId, PartPlace};
 pub use message::error::{ErrorClass, OwnerCause, OwnerFailure, RequestError};
 pub use message::hello::PROTOCOL_VERSION;

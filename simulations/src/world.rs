@@ -658,7 +658,7 @@ impl World {
             StoreEvent::Applied { token, .. } => (10, token.0),
             StoreEvent::Voted { token, .. } => (39, token.0),
             StoreEvent::Durable { token } => (11, token.0),
-            StoreEvent::Read { token, .. } => (12, token.0),
+            StoreEvent::Read { token, .. } | StoreEvent::Head { token, .. } => (12, token.0),
             StoreEvent::Digest { token, .. } => (38, token.0),
             StoreEvent::Inspected { token, .. } => (27, token.0),
             StoreEvent::Scanned { token, .. } => (13, token.0),

@@ -1,6 +1,6 @@
 //! Implements [`Files`] on a real directory, without any policy. Only this module and `sled_index/database.rs` access the disk.
 
-use std::fs::{self, OpenOptions};
+use std::fs::{self, FileType, OpenOptions};
 use std::io;
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
@@ -37,6 +37,21 @@ impl DiskFiles {
 
     fn path(&self, name: &str) -> PathBuf {
         self.directory.join(name)
+    }
+
+    /// The names of one type, in ascending order.
+    fn names(&self, is_wanted: fn(&FileType) -> bool) -> Result<Vec<String>, FileError> {
+        let failed = |error: std::io::Error| FileError::from_io(FileOperation::List, &error);
+        let mut names = Vec::new();
+        for entry in fs::read_dir(&self.directory).map_err(failed)? {
+            let entry = entry.map_err(failed)?;
+            if is_wanted(&entry.file_type().map_err(failed)?) {
+                // The store's own names are UTF-8.
+                names.extend(entry.file_name().into_string());
+            }
+        }
+        names.sort();
+        Ok(names)
     }
 }
 
@@ -86,19 +101,21 @@ impl Files for DiskFiles {
     }
 
     fn list(&self) -> Result<Vec<String>, FileError> {
-        let failed = |error: std::io::Error| FileError::from_io(FileOperation::List, &error);
-        let mut names = Vec::new();
-        for entry in fs::read_dir(&self.directory).map_err(failed)? {
-            let entry = entry.map_err(failed)?;
-            // The store's own names are UTF-8.
-            if let (true, Ok(name)) =
-                (entry.file_type().map_err(failed)?.is_file(), entry.file_name().into_string())
-            {
-                names.push(name);
+        self.names(FileType::is_file)
+    }
+
+    fn subdirectories(&self) -> Result<Vec<String>, FileError> {
+        self.names(FileType::is_dir)
+    }
+
+    fn subdirectory(&self, name: &str) -> Result<DiskFiles, FileError> {
+        let directory = self.path(name);
+        match fs::create_dir(&directory) {
+            Err(error) if error.kind() != io::ErrorKind::AlreadyExists => {
+                Err(FileError::from_io(FileOperation::Create, &error))
             }
+            _ => Ok(DiskFiles { directory }),
         }
-        names.sort();
-        Ok(names)
     }
 
     /// Two changes within one tick of the file system's clock give the same stamp.
@@ -176,6 +193,15 @@ impl File for DiskFile {
     fn read_no_further(&self) {
         // This is only a hint to the kernel, so a failure is ignored.
         let _ = rustix::fs::fadvise(&self.file, 0, None, rustix::fs::Advice::Random);
+    }
+
+    #[cfg(target_os = "linux")]
+    fn reserve(&self, len: u64) -> Result<bool, FileError> {
+        match rustix::fs::fallocate(&self.file, rustix::fs::FallocateFlags::empty(), 0, len) {
+            Ok(()) => Ok(true),
+            Err(rustix::io::Errno::OPNOTSUPP | rustix::io::Errno::INTR) => Ok(false),
+            Err(error) => Err(FileError::from_io(FileOperation::Write, &error.into())),
+        }
     }
 
     fn truncate(&self, len: u64) -> Result<(), FileError> {

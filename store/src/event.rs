@@ -56,6 +56,15 @@ pub enum StoreEvent {
         /// The result may lack writes: the shard is being rebuilt, the record is in doubt, or this node also holds a hint for the key.
         rebuilding: bool,
     },
+    /// One answer to [`crate::StoreRequest::ReadHead`]. The record is on disk.
+    Head {
+        /// The request's token.
+        token: Token,
+        /// The record's head.
+        head: Box<kvorum_protocol::SetHead>,
+        /// As in [`StoreEvent::Read`].
+        rebuilding: bool,
+    },
     /// The answer to [`crate::StoreRequest::Digest`]: like [`StoreEvent::Read`], but with a digest instead of the set.
     Digest {
         /// The request's token.
@@ -239,6 +248,7 @@ impl StoreEvent {
             | StoreEvent::Voted { token, .. }
             | StoreEvent::Durable { token }
             | StoreEvent::Read { token, .. }
+            | StoreEvent::Head { token, .. }
             | StoreEvent::Digest { token, .. }
             | StoreEvent::Inspected { token, .. }
             | StoreEvent::Scanned { token, .. }

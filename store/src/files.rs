@@ -98,7 +98,7 @@ impl FileError {
     }
 }
 
-/// One flat directory.
+/// One directory.
 pub trait Files: Send + Sync + 'static {
     /// An open file. Dropping it closes it and makes nothing durable.
     type File: File;
@@ -129,7 +129,7 @@ pub trait Files: Send + Sync + 'static {
     /// The I/O error.
     fn rename(&self, from: &str, to: &str) -> Result<(), FileError>;
 
-    /// Creates a hard link. The file exists until both names are removed.
+    /// Creates a hard link. The file exists until both names are removed. `to` may be in a subdirectory, as in `abc/name`.
     ///
     /// # Errors
     /// `AlreadyExists` when the name is taken; otherwise the I/O error.
@@ -150,6 +150,26 @@ pub trait Files: Send + Sync + 'static {
     /// # Errors
     /// The I/O error.
     fn list(&self) -> Result<Vec<String>, FileError>;
+
+    /// The names of the subdirectories, which [`Files::list`] leaves out.
+    ///
+    /// # Errors
+    /// The I/O error.
+    fn subdirectories(&self) -> Result<Vec<String>, FileError> {
+        Ok(Vec::new())
+    }
+
+    /// Opens a subdirectory, and creates it if it does not exist. Like a file, it survives only after [`Files::sync_dir`].
+    ///
+    /// # Errors
+    /// The I/O error; `Unsupported` if the implementation has no subdirectories.
+    fn subdirectory(&self, name: &str) -> Result<Self, FileError>
+    where
+        Self: Sized,
+    {
+        let _ = name;
+        Err(FileError::new(FileOperation::Create, FileErrorKind::Io(io::ErrorKind::Unsupported)))
+    }
 
     /// A number that changes when a name is added or removed, also by another process. `None` if there is no such number.
     fn stamp(&self) -> Option<u64> {
@@ -220,6 +240,15 @@ pub trait File: Send + Sync + 'static {
     /// Advises the system to disable read-ahead for this file.
     fn read_no_further(&self) {}
 
+    /// Makes an empty file `len` bytes long, and reserves their space without writing them. Returns false if the file system cannot.
+    ///
+    /// # Errors
+    /// The I/O error.
+    fn reserve(&self, len: u64) -> Result<bool, FileError> {
+        let _ = len;
+        Ok(false)
+    }
+
     /// Shortens the file to `len` bytes.
     ///
     /// # Errors
@@ -249,4 +278,13 @@ pub fn preallocate<F: File>(file: &F, len: u64) -> Result<(), FileError> {
         }
     }
     Ok(())
+}
+
+/// Like [`preallocate`], but writes no zeros if the file system can reserve space. Every later sync must then update the file's metadata,
+/// which is cheaper only if the writes are large.
+///
+/// # Errors
+/// The I/O error; the caller removes the file.
+pub(crate) fn reserve<F: File>(file: &F, len: u64) -> Result<(), FileError> {
+    if file.reserve(len)? { file.sync_data() } else { preallocate(file, len) }
 }

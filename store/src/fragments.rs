@@ -17,13 +17,14 @@
 //! misplaced bytes are detected. Only the file name identifies the upload, so that a resumed upload can hard-link existing parts.
 //!
 //! **A fragment exists only once it is sealed.** It is written under a temporary name. Sealing appends the trailer, syncs the file, renames
-//! it and syncs the directory. A final name therefore implies a complete fragment, and startup only lists the directory.
+//! it and syncs the directory. A final name therefore implies a complete fragment, and startup only lists the directories.
 //!
 //! **Losing a fragment does not stop the node.** Unlike in the log, a failed write or sync affects only that fragment. It is removed and
 //! reported, and can be reconstructed from other nodes.
 //!
 //! Any number of workers can run in parallel, but all writes and the seal of one part must go to the same worker.
 
+mod directory;
 mod format;
 #[cfg(test)]
 mod fuzzed;
@@ -32,6 +33,7 @@ mod unsealed;
 mod worker;
 
 use std::fmt;
+use std::ops::RangeInclusive;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -42,6 +44,7 @@ use kvorum_ring::{KeyHash, PartitionId};
 use crate::files::{FileError, FileErrorKind, FileOperation, Files, preallocate};
 use crate::limits;
 
+pub use directory::{FragmentDirectory, subdirectory_of};
 pub use worker::FragmentWorker;
 
 wire_struct! {
@@ -167,7 +170,7 @@ pub enum FragmentJob {
         /// The piece's position in its part, from 0.
         piece: u32,
     },
-    /// Read the metadata of sealed fragments.
+    /// Read the metadata of sealed fragments. If the directory is split, also move them to their subdirectory.
     Describe {
         /// The fragments.
         names: Vec<FragmentName>,
@@ -190,11 +193,8 @@ pub enum FragmentJob {
         /// The fragment.
         name: FragmentName,
     },
-    /// List the sealed fragments, unless the directory is unchanged.
-    List {
-        /// The stamp of the last [`FragmentDone::Listed`].
-        stamp: Option<u64>,
-    },
+    /// List the sealed fragments in the directories that another process has changed since their last listing.
+    List,
 }
 
 /// The result of a [`FragmentJob`].
@@ -231,14 +231,18 @@ pub enum FragmentDone {
         bytes: u64,
     },
     /// The result of [`FragmentJob::List`].
-    Listed {
-        /// The directory's [stamp](Files::stamp) before the listing.
-        stamp: Option<u64>,
-        /// The fragments in ascending order; `None` if the stamp is the same. A directory that cannot be read has none.
-        names: Option<Vec<FragmentName>>,
-    },
+    Listed(FragmentListing),
     /// The job failed.
     Failed(FragmentError),
+}
+
+/// The sealed fragments of some keys.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct FragmentListing {
+    /// The keys that were listed.
+    pub keys: Vec<RangeInclusive<KeyHash>>,
+    /// Their fragments, and possibly others, in ascending order.
+    pub names: Vec<FragmentName>,
 }
 
 /// Why a [`FragmentJob`] was not done.
@@ -325,15 +329,15 @@ const PROBE: &str = "probe";
 /// The error that a fragment would get: `Full` or `Disk`.
 pub fn probe_fragments<F: Files>(files: &F, options: FragmentOptions) -> Result<(), FragmentError> {
     // An earlier probe may have failed to remove its file.
-    worker::remove(files, PROBE)?;
+    directory::remove(files, PROBE)?;
     let file = files.create(PROBE)?;
     let written = options
         .check_room(files, PIECE_BYTES.into())
         .and_then(|()| Ok(preallocate(&file, PIECE_BYTES.into())?));
-    written.and(worker::remove(files, PROBE).map_err(FragmentError::from))
+    written.and(directory::remove(files, PROBE).map_err(FragmentError::from))
 }
 
-/// Lists a directory's sealed fragments in name order, and removes unsealed ones. Call it before starting any worker.
+/// Lists one directory's sealed fragments in name order, and removes unsealed ones. [`FragmentDirectory::open`] does that for all.
 ///
 /// # Errors
 /// The I/O error. Nothing that was sealed is lost, and it can be called again.

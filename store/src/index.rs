@@ -15,6 +15,7 @@ use kvorum_protocol::{Record, SetDigest, Version, VersionSet};
 use kvorum_ring::PartitionId;
 
 pub use self::key_order::OrderedRange;
+use crate::limits;
 use crate::log::{Location, SegmentId};
 use crate::random::mix;
 
@@ -44,6 +45,21 @@ pub struct IndexEntry {
     /// Digest of the whole version set, which quorum reads compare. `None` for a removal marker, and for a record that may lack writes
     /// after corruption ([`Record::in_doubt`]). Such a record must be read from the log.
     pub set_digest: Option<SetDigest>,
+    /// How to read the record without its largest value. `None` if all values are small, and in entries of an earlier release.
+    pub head: Option<HeadEntry>,
+}
+
+/// Locates and verifies a record's [head](kvorum_protocol::key::EncodedHead), because a frame's checksum also covers the value.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct HeadEntry {
+    /// The record's bytes before the value.
+    pub before_bytes: u32,
+    /// Its bytes after the value.
+    pub after_bytes: u32,
+    /// The position of the value's version in its set.
+    pub position: u16,
+    /// The head's checksum.
+    pub checksum: [u8; 8],
 }
 
 /// What an entry refers to.
@@ -69,11 +85,11 @@ impl IndexEntry {
         self.expires_at_ms.is_some_and(|at_ms| at_ms <= wall_ms)
     }
 
-    /// Whether two entries describe the same contents, ignoring sequence, location and a marker's range.
+    /// Whether two entries describe the same contents, ignoring sequence, location, head and a marker's range.
     pub(crate) fn has_same_contents(&self, other: &IndexEntry) -> bool {
-        let IndexEntry { sequence, location, state, .. } = *self;
+        let IndexEntry { sequence, location, state, head, .. } = *self;
         self.is_removed() == other.is_removed()
-            && *self == IndexEntry { sequence, location, state, ..*other }
+            && *self == IndexEntry { sequence, location, state, head, ..*other }
     }
 
     /// Compares two copies of a removal marker: true if this one covers more segments, as it does after recovery has rewritten it. The
@@ -321,6 +337,12 @@ pub(crate) fn digested_entry(
         expires_at_ms: expiry(set),
         digest,
         set_digest: (!record.in_doubt).then(|| set.digest()),
+        head: record.head(limits::LEFT_OUT_VALUE_BYTES).map(|head| HeadEntry {
+            before_bytes: head.before.len() as u32,
+            after_bytes: head.after.len() as u32,
+            position: head.position,
+            checksum: head.checksum(),
+        }),
     }
 }
 
@@ -340,6 +362,7 @@ pub(crate) fn removal_entry(
         expires_at_ms: None,
         digest: 0,
         set_digest: None,
+        head: None,
     }
 }
 

@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use kvorum_antientropy::stream::{LogPosition, PartitionSet};
 use kvorum_antientropy::{LeafKey, Tree};
-use kvorum_protocol::{Record, RecordKey, SetDigest, Upload};
+use kvorum_protocol::{Record, RecordKey, SetDigest, SetHead, Upload};
 
 use crate::event::ReadError;
 use crate::files::FileError;
@@ -128,11 +128,13 @@ pub(crate) struct LogRead {
 }
 
 /// What a load must fetch.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(crate) enum Need {
-    Record,
     /// Only the digest of the record's version set.
     Digest,
+    /// The record without its largest value, or else all of it.
+    Head,
+    Record,
 }
 
 /// Loads a key if that does not block.
@@ -249,6 +251,8 @@ pub(crate) enum Loaded {
         digest: SetDigest,
         entry: IndexEntry,
     },
+    /// The record's head. The record is not in doubt.
+    Head(Box<SetHead>),
     /// A removal marker, whose frame is not read.
     Removed {
         entry: IndexEntry,

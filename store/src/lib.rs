@@ -53,8 +53,8 @@ pub use disk_files::DiskFiles;
 pub use event::{DamageNotice, MintedDot, PoisonReason, ReadError, StoreEvent, StoreRefusal};
 pub use files::{File, FileError, FileErrorKind, FileOperation, Files};
 pub use fragments::{
-    FragmentDone, FragmentError, FragmentHead, FragmentJob, FragmentName, FragmentOptions,
-    FragmentWorker, SealedFragment, open_fragments, probe_fragments,
+    FragmentDirectory, FragmentDone, FragmentError, FragmentHead, FragmentJob, FragmentListing,
+    FragmentName, FragmentOptions, FragmentWorker, SealedFragment, open_fragments, probe_fragments,
 };
 pub use index::{Index, IndexBatch, IndexEntry, IndexError, IndexKey, IndexOpener, Sentinel};
 pub use job::{CommitJob, CompactJob, Done, IndexJob, Job, ReadJob};

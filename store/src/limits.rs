@@ -307,3 +307,6 @@ pub const RECENT_BYTES: usize = 16 * 1024 * 1024;
 
 /// The part of that memory that one poll examines, on the shard's thread.
 pub const RECENT_PAGE_BYTES: usize = 512 * 1024;
+
+/// A read of metadata skips a value of more than this many bytes. That takes a second read, and 13 bytes in the index.
+pub const LEFT_OUT_VALUE_BYTES: usize = 8 * 1024;

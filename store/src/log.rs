@@ -132,6 +132,11 @@ impl std::fmt::Display for FileName {
     }
 }
 
+/// Whether a spare's bytes have been written. A spare with an odd number is only [reserved](crate::files::reserve), for a bulk segment.
+pub(crate) const fn is_filled(spare: u32) -> bool {
+    spare.is_multiple_of(2)
+}
+
 pub(crate) fn segment_name(id: SegmentId, kind: SegmentKind) -> String {
     FileName::Segment(id, kind).to_string()
 }

@@ -62,6 +62,13 @@ pub enum StoreRequest {
         /// Which record.
         key: RecordKey,
     },
+    /// Like [`StoreRequest::Read`], but the answer may be a [`crate::StoreEvent::Head`], if that saves reading a large value from disk.
+    ReadHead {
+        /// Names the request in its answer.
+        token: Token,
+        /// The record's key.
+        key: RecordKey,
+    },
     /// Get the digest of a record: answered by `Digest`, or by `Refused`. The record is not read if the index has the digest, so corruption
     /// may go unnoticed.
     Digest {
@@ -225,6 +232,7 @@ impl StoreRequest {
             | StoreRequest::EndHint { token, .. }
             | StoreRequest::Hints { token, .. }
             | StoreRequest::Read { token, .. }
+            | StoreRequest::ReadHead { token, .. }
             | StoreRequest::Digest { token, .. }
             | StoreRequest::Inspect { token, .. }
             | StoreRequest::Scan { token, .. }
@@ -252,6 +260,7 @@ impl StoreRequest {
             StoreRequest::Write { key, .. }
             | StoreRequest::EndHint { key, .. }
             | StoreRequest::Read { key, .. }
+            | StoreRequest::ReadHead { key, .. }
             | StoreRequest::Digest { key, .. }
             | StoreRequest::Inspect { key, .. }
             | StoreRequest::Remove { key, .. }

@@ -131,6 +131,8 @@ pub struct Shard {
     sum: EntrySum,
     /// The memory that the index takes.
     index_bytes: u64,
+    /// See [`Shard::note_inventory_bytes`].
+    inventory_bytes: u64,
     purge: purge::Purge,
     recent: recent::Recent,
     rebuilding: bool,
@@ -208,6 +210,7 @@ impl Shard {
             tombstones: Tombstones::default(),
             sum: recovered.sum,
             index_bytes: recovered.index_bytes,
+            inventory_bytes: 0,
             purge: purge::Purge::new(recovered.markers, recovered.sum.entries),
             recent: recent::Recent::new(
                 Stream::new(seed, "recent").next_u64(),
@@ -305,7 +308,9 @@ impl Shard {
                 self.events.push_back(StoreEvent::Recent { token, page });
             }
             StoreRequest::BeginRebuilding { .. } => self.begin_new_run(),
-            StoreRequest::Read { token, key } => self.read(token, slot, key),
+            StoreRequest::Read { token, key } | StoreRequest::ReadHead { token, key } => {
+                self.read(token, slot, key);
+            }
             StoreRequest::Digest { token, key } => self.digest(token, slot, key),
             StoreRequest::Inspect { token, key } => self.inspect(token, slot, &key, true),
             StoreRequest::Remove { token, key } => {

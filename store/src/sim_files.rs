@@ -342,6 +342,18 @@ impl Files for SimFiles {
         self.operate(FileOperation::List, |state, _| Ok(state.disk.list(&self.directory)))
     }
 
+    /// A directory exists as long as it has a file.
+    fn subdirectories(&self) -> Result<Vec<String>, FileError> {
+        let state = self.lock();
+        let paths = state.disk.names.live.keys().filter_map(|it| it.strip_prefix(&*self.directory));
+        let names = paths.filter_map(|path| Some(path.split_once('/')?.0.to_owned()));
+        Ok(Vec::from_iter(BTreeSet::from_iter(names)))
+    }
+
+    fn subdirectory(&self, name: &str) -> Result<SimFiles, FileError> {
+        self.operate(FileOperation::Create, |_, _| Ok(self.directory(&self.path(name))))
+    }
+
     fn sync_dir(&self) -> Result<(), FileError> {
         self.operate(FileOperation::SyncDir, |state, _| {
             state.syncs += 1;

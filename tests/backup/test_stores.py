@@ -195,10 +195,10 @@ def test_an_instance_role_may_be_named_by_its_arn(site, store, monkeypatch):
     for variable in "AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY":
         monkeypatch.delitem(site.environment, variable)
     monkeypatch.setitem(site.environment, "AWS_METADATA_ENDPOINT", site.environment["AWS_ENDPOINT_URL"])
-    roles, role = "/latest/meta-data/iam/security-credentials/", "arn:aws:iam::1:role/backup"
+    roles, role = "latest/meta-data/iam/security-credentials/", "arn:aws:iam::1:role/backup"
     fields = {"AccessKeyId": "id", "SecretAccessKey": "key", "Token": "token", "Expiration": "2099-01-01T00:00:00Z"}
-    answers = {"/latest/api/token": "token", roles: role, roles + role: json.dumps(fields)}
-    store.fault = lambda _, path: (200, answers[path].encode()) if path in answers else None
+    answers = {"latest/api/token": "token", roles: role, roles + role: json.dumps(fields)}
+    store.fault = lambda _, path: (200, answers[path[1:]].encode()) if path[1:] in answers else None
     site.kv("backup", "create", "s3://backups/kv")
 
 

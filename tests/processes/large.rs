@@ -1,5 +1,6 @@
 //! Large values: files, pipes and ranges, node failures, and interrupted commands.
 
+mod settings;
 mod versions;
 
 use std::fs::{self, Permissions};

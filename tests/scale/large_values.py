@@ -2,6 +2,7 @@
 
 import itertools
 import math
+import os
 import random
 import signal
 import time
@@ -17,19 +18,25 @@ from kvorum import upload
 CHANGES = 1_000
 IDLE_S = 120
 GETS = 100
+VISITS = "kvorum_large_value_visits_total"
 
 
 class Values:
     """A cluster with erasure-coded values of one size. Small ones cost as much upkeep as large ones, and fit on a disk."""
 
-    def __init__(self, setup, value_bytes):
+    def __init__(self, setup, value_bytes, count, nodes=3):
         self.setup = setup
         self.value = random.randbytes(value_bytes)
-        self.cluster = setup.deploy()
+        self.cluster = setup.deploy(nodes=nodes)
         self.changes = setup.shrunk(CHANGES)
         self.numbers = itertools.count()
-        self.put(setup.size)
-        setup.settle(self.cluster)
+        self.put(count)
+        self.settle()
+
+    def settle(self):
+        """Also waits for the visits that follow puts. Earlier releases lack that metric, and never stop visiting."""
+        self.setup.settle(self.cluster)
+        self.setup.seconds_until(lambda: self.cluster.metric("kvorum_large_values_unsettled") == 0)
 
     def put(self, count):
         """Adds values, and returns their keys."""
@@ -57,7 +64,9 @@ class Values:
 
     def restart(self):
         self.cluster.stop_node("n1")
-        return {"restart: s until healthy": self.start_n1()}
+        before = self.cluster.metric(VISITS)
+        seconds = self.start_n1()
+        return {"restart: s until healthy": seconds, "restart: visits": self.cluster.metric(VISITS) - before}
 
     def kill(self):
         self.cluster.stop_node("n1", signal.SIGKILL)
@@ -69,7 +78,7 @@ class Values:
 
         def put_and_settle():
             keys.extend(self.put(self.changes))
-            self.setup.settle(self.cluster)
+            self.settle()
 
         cpu = busy_cpu_s(self.cluster, put_and_settle)
         # Each of these values has one part, whose coding gives every node two fragments.
@@ -79,11 +88,12 @@ class Values:
         return {"a put: CPU ms": cpu / len(keys) * 1_000, f"{len(keys):,} deletes: s until the space returns": freed_s}
 
     def remove_file(self):
-        self.setup.settle(self.cluster)
+        self.settle()
         nodes = [self.cluster.dir / "cluster" / name for name in self.cluster.ports]
         removed = next((nodes[0] / "log/fragments").rglob("*-*-*-??"))
         removed.unlink()
-        places = [node / removed.relative_to(nodes[0]) for node in nodes]
+        folders = [node / "log/fragments" / subdirectory for node in nodes for subdirectory in ("", removed.name[:3])]
+        places = [folder / removed.name for folder in folders]
         seconds = self.setup.seconds_until(lambda: any(place.exists() for place in places))
         return {"a removed file: s until it is rebuilt": seconds}
 
@@ -95,7 +105,7 @@ class Values:
         return {f"outage with {self.changes:,} puts and deletes: s until healthy": self.start_n1()}
 
     def replace_disk(self):
-        self.setup.settle(self.cluster)
+        self.settle()
         self.cluster.stop_node("n1")
         self.cluster.replace_disk("n1")
         seconds = self.start_n1()
@@ -105,7 +115,7 @@ class Values:
 
 
 def upkeep(setup):
-    values = Values(setup, 4096)
+    values = Values(setup, 4096, setup.size)
     # The deletes come late, so that no earlier measurement meets their fragments.
     return [
         values.idle,
@@ -119,7 +129,25 @@ def upkeep(setup):
 
 
 def rebuild(setup):
-    return [Values(setup, MIB + 1).replace_disk]
+    return [Values(setup, MIB + 1, setup.size).replace_disk]
+
+
+def many_files(setup):
+    values = Values(setup, 4096, 0, nodes=1)
+    cluster = values.cluster
+    while cluster.metric("kvorum_fragments") < setup.size:
+        values.put(CHANGES)
+    values.settle()
+
+    def put():
+        cpu = busy_cpu_s(cluster, lambda: values.put(values.changes))
+        folders = os.walk(cluster.dir / "cluster/n1/log/fragments")
+        return {
+            "a put: CPU ms": cpu / values.changes * 1_000,
+            "files in the largest directory": max(len(files) for _, _, files in folders),
+        }
+
+    return [put]
 
 
 def many_nodes(setup):
@@ -147,5 +175,6 @@ SECTIONS = [
         upkeep,
     ),
     Section("rebuild", "a new disk among erasure-coded values of 1 MiB", "values", (500, 5_000), rebuild),
+    Section("files", "puts to one node with many fragment files", "fragments", (50_000, 500_000), many_files),
     Section("nodes", "S3 gets in a larger cluster", "nodes", (3, 24), many_nodes, can_shrink=False),
 ]

@@ -256,7 +256,6 @@ impl Holder {
         let mut last = None;
         while let Some(upload) = self.held.next_due(last) {
             let fragments = self.held.of(upload).count() as u64;
-            self.unsettled.update(upload, |entry| entry.fragments = 0);
             self.unsettled.update(upload, |entry| entry.fragments = fragments);
             last = Some(upload);
         }
@@ -285,7 +284,7 @@ impl Holder {
         mut holders: Vec<Move>,
         has_answered: impl Fn(NodeId) -> bool,
     ) {
-        if !self.held.of_part(part.0, part.1).is_empty() {
+        if self.held.count_of_part(part.0, part.1) > 0 {
             let earlier = self.confirmed.remove(&part).into_iter().flat_map(|(held, _)| held);
             holders.extend(earlier.filter(|(_, node)| !has_answered(*node)));
             self.confirmed.insert(part, (holders, now.mono_ns));
@@ -352,7 +351,7 @@ impl Holder {
 
     /// The number of local fragments of the same part as `name`.
     pub(crate) fn load(&self, name: &FragmentName) -> usize {
-        self.held.of_part(UploadName::of(name), name.part).len()
+        self.held.count_of_part(UploadName::of(name), name.part)
     }
 
     /// Whether a fragment is sealed or being written.
@@ -538,9 +537,9 @@ impl Holder {
         self.held.next_due(after).into_iter().chain(self.unsettled.next(after)).min()
     }
 
-    /// Returns a job that lists the fragment files, unless their directory still has this stamp.
-    pub(crate) fn list_files(&mut self, stamp: Option<u64>) -> (u64, FragmentJob) {
-        (self.next_job(PendingJob::default()), FragmentJob::List { stamp })
+    /// Returns a job that lists the fragment files in the directories that another process has changed.
+    pub(crate) fn list_files(&mut self) -> (u64, FragmentJob) {
+        (self.next_job(PendingJob::default()), FragmentJob::List)
     }
 
     /// Registers a disk job and returns its number.
@@ -642,7 +641,7 @@ impl Holder {
                 }
                 return None;
             }
-            FragmentDone::Removed | FragmentDone::Listed { .. } => return None,
+            FragmentDone::Removed | FragmentDone::Listed(_) => return None,
         };
         requester.map(|requester| (requester, answer))
     }

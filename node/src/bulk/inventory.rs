@@ -17,7 +17,7 @@ use std::ops::Range;
 use kvorum_protocol::message::ValueCount;
 use kvorum_protocol::{Actor, PartId};
 use kvorum_ring::{KeyHash, NodeId};
-use kvorum_store::FragmentName;
+use kvorum_store::{FragmentListing, FragmentName};
 
 pub(crate) use holder_sets::HolderSet;
 
@@ -199,7 +199,9 @@ pub(crate) struct Inventory {
     /// None is empty.
     slices: BTreeMap<u16, Slice>,
     fragments: usize,
+    parts: usize,
     uploads: usize,
+    due: usize,
     urgent: usize,
     sets: HolderSets,
     /// The [`basis_of`] all placements.
@@ -217,7 +219,9 @@ impl Inventory {
         let mut inventory = Inventory {
             slices: BTreeMap::new(),
             fragments: 0,
+            parts: 0,
             uploads: 0,
+            due: 0,
             urgent: 0,
             sets: HolderSets::new(me),
             basis: 0,
@@ -237,6 +241,16 @@ impl Inventory {
 
     pub(crate) fn uploads(&self) -> usize {
         self.uploads
+    }
+
+    /// The number of uploads that are not settled.
+    pub(crate) fn due(&self) -> usize {
+        self.due
+    }
+
+    /// An estimate of the memory in use. A slice has up to an eighth of spare capacity.
+    pub(crate) fn memory_bytes(&self) -> u64 {
+        (self.parts * size_of::<Entry>() * 9 / 8) as u64
     }
 
     pub(crate) fn is_empty(&self) -> bool {
@@ -270,6 +284,12 @@ impl Inventory {
         (0..u32::BITS as u8).filter(|index| indexes & 1 << index != 0).collect()
     }
 
+    /// The number of fragments of a part.
+    pub(crate) fn count_of_part(&self, upload: UploadName, part: PartId) -> usize {
+        let name = FragmentName { key: upload.key, upload: upload.upload, part, index: 0 };
+        self.indexes(&name).count_ones() as usize
+    }
+
     /// The first fragment after `last`.
     pub(crate) fn next_fragment(&self, last: Option<FragmentName>) -> Option<FragmentName> {
         let slices = self.slices.range(last.map_or(0, |last| slice_of(last.key))..);
@@ -299,6 +319,7 @@ impl Inventory {
                 let (key, indexes) = (name.key.0.to_ne_bytes(), bit_of(&name));
                 let entry = Entry { key, upload: name.upload, part: name.part, indexes, status };
                 slice.insert(position, entry);
+                self.parts += 1;
             }
         }
         self.fragments += 1;
@@ -320,6 +341,7 @@ impl Inventory {
         slice.entries[position].indexes &= !bit_of(name);
         if slice.entries[position].indexes == 0 {
             slice.remove(position);
+            self.parts -= 1;
         }
         self.fragments -= 1;
         let is_slice_empty = slice.entries.is_empty();
@@ -359,6 +381,7 @@ impl Inventory {
     fn count(&mut self, number: u16, status: Status) {
         let slice = self.slices.get_mut(&number).expect("it has the upload");
         self.uploads += 1;
+        self.due += usize::from(status.state != State::Settled);
         self.urgent += usize::from(status.state == State::Urgent);
         slice.urgent += usize::from(status.state == State::Urgent);
         slice.due += usize::from(status.state != State::Settled);
@@ -371,6 +394,7 @@ impl Inventory {
     fn uncount(&mut self, number: u16, status: Status) {
         let slice = self.slices.get_mut(&number).expect("it had the upload");
         self.uploads -= 1;
+        self.due -= usize::from(status.state != State::Settled);
         self.urgent -= usize::from(status.state == State::Urgent);
         slice.urgent -= usize::from(status.state == State::Urgent);
         slice.due -= usize::from(status.state != State::Settled);
@@ -460,15 +484,16 @@ impl Inventory {
         settled.map(|entries| entries[0].upload())
     }
 
-    /// The uploads that lack a file. `files` is sorted.
-    pub(crate) fn lacking_files(&self, files: &[FragmentName]) -> Vec<UploadName> {
-        let mut files = files.iter().peekable();
+    /// The listed uploads that lack a file.
+    pub(crate) fn lacking_files(&self, listing: &FragmentListing) -> Vec<UploadName> {
         let mut lacking = Vec::new();
-        let entries = self.slices.values().flat_map(|slice| &slice.entries);
-        for name in entries.flat_map(Entry::names) {
-            while files.next_if(|file| **file < name).is_some() {}
-            if files.peek() != Some(&&name) {
-                lacking.push(UploadName::of(&name));
+        for keys in &listing.keys {
+            let slices = self.slices.range(slice_of(*keys.start())..=slice_of(*keys.end()));
+            let entries = slices.flat_map(|(_, slice)| &slice.entries);
+            for name in entries.flat_map(Entry::names).filter(|name| keys.contains(&name.key)) {
+                if listing.names.binary_search(&name).is_err() {
+                    lacking.push(UploadName::of(&name));
+                }
             }
         }
         lacking.dedup();

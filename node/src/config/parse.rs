@@ -72,6 +72,7 @@ struct Paths {
     context_keys: Option<PathBuf>,
     log: Option<PathBuf>,
     index: Option<PathBuf>,
+    fragments: Option<PathBuf>,
 }
 
 #[derive(Default, Deserialize)]
@@ -266,6 +267,7 @@ fn with_defaults(paths: Paths) -> PathsConfig {
         context_keys: paths.context_keys.unwrap_or(default.context_keys),
         log: paths.log.unwrap_or(default.log),
         index: paths.index.unwrap_or(default.index),
+        fragments: paths.fragments,
     }
 }
 

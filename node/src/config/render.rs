@@ -67,6 +67,8 @@ context_keys = {context_keys}
 log = {log_path}
 # The index over the log: can be rebuilt from it.
 index = {index}
+# The fragments of large values, if they should not be in the log's directory. Must not be lost.
+{fragments}
 
 [store]
 # Size of one log segment in MiB, 1 to 1024. Reduced automatically if the disk cannot hold 64 segments.
@@ -114,6 +116,11 @@ format = "{format}"
         context_keys = quoted_path(&paths.context_keys),
         log_path = quoted_path(&paths.log),
         index = quoted_path(&paths.index),
+        // Earlier releases refuse the key, so it is written only if it is set.
+        fragments = match &paths.fragments {
+            Some(path) => format!("fragments = {}", quoted_path(path)),
+            None => "# fragments = \"../disk/fragments\"".to_owned(),
+        },
         segment_mib = store.segment_mib,
         table_mib = store.table_mib,
         index_mib = newer_setting("index_mib", store.index_mib, default.index_mib),

@@ -18,7 +18,9 @@ use std::thread::{self, JoinHandle};
 use bytes::Bytes;
 use kvorum_protocol::codec;
 use kvorum_ring::NodeId;
-use kvorum_store::{Files, FragmentDone, FragmentError, FragmentName, FragmentOptions};
+use kvorum_store::{
+    Files, FragmentDirectory, FragmentDone, FragmentError, FragmentName, FragmentOptions,
+};
 use quinn::{Connection, SendStream};
 use tokio::runtime::{Builder, Handle, Runtime};
 use tokio::sync::mpsc::error::TrySendError;
@@ -63,7 +65,7 @@ pub(crate) struct BulkParts<F> {
     pub(crate) me: NodeId,
     pub(crate) clock: Clock,
     pub(crate) view: Arc<ClusterView>,
-    pub(crate) files: Arc<F>,
+    pub(crate) directory: Arc<FragmentDirectory<F>>,
     pub(crate) options: BulkOptions,
     pub(crate) fragment_options: FragmentOptions,
     /// The fragments found on disk.
@@ -175,8 +177,9 @@ fn run<F: Files>(runtime: Runtime, parts: BulkParts<F>, inbox: Inbox) {
     let guard = PanicGuard { name: "bulk", reports: parts.reports.clone() };
     yield_to_small_requests();
     LocalSet::new().block_on(&runtime, async {
+        let directory = Arc::clone(&parts.directory);
         match EventLoop::open(parts, &inbox.small) {
-            Ok(event_loop) => event_loop.serve(inbox).await,
+            Ok(event_loop) => event_loop.serve(inbox, &directory).await,
             Err(error) => {
                 tracing::error!(%error, "cannot start the I/O threads for large values");
                 let _ = guard.reports.send(BulkReport::Died("fragments")).await;
@@ -262,7 +265,7 @@ impl EventLoop {
             me,
             clock,
             view,
-            files,
+            directory,
             options,
             fragment_options,
             held,
@@ -280,7 +283,7 @@ impl EventLoop {
             machine: Bulk::open(me, options, rand::random(), view, held, saved)
                 .with_new_disk(new_disk.is_set()),
             new_disk,
-            lanes: Lanes::start(&files, fragment_options, small, &write_errors, &done)?,
+            lanes: Lanes::start(&directory, fragment_options, small, &write_errors, &done)?,
             placements: PlacementWriter::start(placements)?,
             small: small.span(),
             disk,
@@ -295,7 +298,7 @@ impl EventLoop {
     }
 
     /// Runs until the driver closes the input queue.
-    async fn serve(mut self, mut inbox: Inbox) {
+    async fn serve<F: Files>(mut self, mut inbox: Inbox, directory: &FragmentDirectory<F>) {
         self.settle().await;
         loop {
             let deadline = self.machine.next_deadline().map(|due_ns| self.clock.instant(due_ns));
@@ -332,6 +335,10 @@ impl EventLoop {
             self.settle().await;
             self.new_disk.set(self.machine.has_new_disk());
             self.counts.set(&self.machine, self.clock.now());
+            if !directory.is_split() && self.machine.needs_subdirectories() {
+                tracing::info!("storing fragments in subdirectories from now on");
+                directory.split();
+            }
         }
         self.placements.stop(std::iter::from_fn(|| self.machine.take_unsaved()));
         self.lanes.stop();

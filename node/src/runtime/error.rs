@@ -175,6 +175,30 @@ pub enum RunError {
         /// That node's cluster.
         cluster: String,
     },
+    /// `paths.fragments` belongs to another node. Nothing was touched.
+    #[error("{path} has the fragments of node {node} of cluster {cluster}: give each node its own paths.fragments", path = path.display())]
+    OtherFragments {
+        /// The directory.
+        path: PathBuf,
+        /// The node that owns it.
+        node: NodeId,
+        /// That node's cluster.
+        cluster: String,
+    },
+    /// `paths.fragments` is set, but the default directory still has fragments.
+    #[error("paths.fragments is set, but {old} still has files: move them all to {new}, or remove the setting", old = old.display(), new = new.display())]
+    FragmentsLeft {
+        /// The default directory.
+        old: PathBuf,
+        /// The configured one.
+        new: PathBuf,
+    },
+    /// `paths.fragments` is in a directory that the node may remove or set aside.
+    #[error("paths.fragments must not be in the directory of the log or the index: choose another than {path}", path = path.display())]
+    FragmentsMisplaced {
+        /// The configured directory.
+        path: PathBuf,
+    },
     /// The log is unreadable, and too many logs have already been set aside. Nothing was changed.
     #[error(
         "{path} cannot be read, and {count} unreadable logs have already been set aside next to it: check the disk, then move them \

@@ -112,6 +112,14 @@ impl<F: Files> Files for FaultInjected<F> {
         self.0.list()
     }
 
+    fn subdirectories(&self) -> Result<Vec<String>, FileError> {
+        self.0.subdirectories()
+    }
+
+    fn subdirectory(&self, name: &str) -> Result<Self, FileError> {
+        self.0.subdirectory(name).map(FaultInjected)
+    }
+
     fn stamp(&self) -> Option<u64> {
         self.0.stamp()
     }
@@ -158,6 +166,11 @@ impl<F: File> File for FaultInjected<F> {
 
     fn read_no_further(&self) {
         self.0.read_no_further();
+    }
+
+    /// A simulated full disk counts only written bytes.
+    fn reserve(&self, len: u64) -> Result<bool, FileError> {
+        if room().is_some() { Ok(false) } else { self.0.reserve(len) }
     }
 
     fn truncate(&self, len: u64) -> Result<(), FileError> {

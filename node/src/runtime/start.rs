@@ -13,8 +13,8 @@ use kvorum_gossip::{Membership, MembershipOptions};
 use kvorum_protocol::ContextKeys;
 use kvorum_store::limits::DISK_BYTES_USEFUL;
 use kvorum_store::{
-    DiskFiles, FragmentOptions, IndexOpener, OpenError, Opened, Shard, ShardOptions, SledOpener,
-    give_up_spare, open_fragments, probe_fragments,
+    DiskFiles, FragmentDirectory, IndexOpener, OpenError, Opened, Shard, ShardOptions, SledOpener,
+    give_up_spare,
 };
 use quinn::Endpoint;
 use rustix::fs::{Access, access};
@@ -52,6 +52,7 @@ use crate::runtime::resume::Known;
 use crate::runtime::storage::directory::{self, Directory};
 use crate::runtime::storage::disk_space::{DiskSpace, Disks};
 use crate::runtime::storage::epoch_file::{self, EpochFile};
+use crate::runtime::storage::fragments_path::FragmentsPath;
 use crate::runtime::storage::index_memory::{MemoryNotice, index_limit_bytes};
 use crate::runtime::storage::last_loss::LastLoss;
 use crate::runtime::storage::new_disk::NewDiskMark;
@@ -129,6 +130,7 @@ struct Ready {
 async fn work(directory: &mut Directory, config: &Config, ready: Ready) -> Result<(), RunError> {
     let Ready { clock, renewal, security, ports, known, stop } = ready;
     let syncs = Arc::new(SyncTimes::default());
+    FragmentsPath::of(directory.root(), config).check(config)?;
     let (shard, store_workers) = open_store(directory, config, &known.context_keys, &syncs)?;
     let starts = directory.note_start()?;
     let last_loss = LastLoss::open(directory, &shard);
@@ -386,7 +388,7 @@ fn start_workers(
     Workers::start(workers, reports, remove_index(directory, config)).map_err(RunError::Runtime)
 }
 
-/// Opens the fragment files in the log's directory, and starts the bulk thread and the disk monitor.
+/// Opens the fragment files, and starts the bulk thread and the disk monitor.
 fn start_bulk(
     directory: &Directory,
     config: &Config,
@@ -395,10 +397,13 @@ fn start_bulk(
     (reports, meters): (mpsc::Sender<BulkReport>, &Meters),
 ) -> Result<(BulkThread, BulkHandle, Disks), RunError> {
     let [log, index] = [&config.paths.log, &config.paths.index].map(|path| directory.path(path));
-    let path = log.join(set_aside::FRAGMENTS);
-    let new_disk = NewDiskMark::open(directory, &path, shard.is_rebuilding())?;
-    let files = Arc::new(FaultInjected(DiskFiles::new(&path).map_err(OpenError::from)?));
-    let held = open_fragments(&*files).map_err(OpenError::from)?;
+    let place = FragmentsPath::of(directory.root(), config);
+    check_writable(&place.path)?;
+    let new_disk = NewDiskMark::open(directory, shard.is_rebuilding() || place.is_new())?;
+    let files = FaultInjected(DiskFiles::new(&place.path).map_err(OpenError::from)?);
+    place.claim(config)?;
+    let (fragments, held) = FragmentDirectory::open(Arc::new(files)).map_err(OpenError::from)?;
+    let fragments = Arc::new(fragments);
     tracing::info!(fragments = held.len(), "opened the fragments of large values");
     let (scrub_bytes_per_s, scrub_every_ms) = scrub_pace(config);
     let options = BulkOptions {
@@ -407,19 +412,18 @@ fn start_bulk(
         planted: handicap::planted(),
         ..BulkOptions::default()
     };
-    let (me, mut fragment_options) = (config.node.id, FragmentOptions::default());
-    DiskSpace::of(&path).inspect(|disk| fragment_options.fit_to_disk(disk.total_bytes));
-    let probed = Arc::clone(&files);
-    let probe = move || probe_fragments(&*probed, fragment_options);
+    let (me, fragment_options) = (config.node.id, place.options());
+    let probed = Arc::clone(&fragments);
+    let probe = move || probed.probe(fragment_options);
     let placements = log.join(PLACEMENTS);
-    let directories = [log, index, directory.root().to_owned()];
+    let directories = [log, index, directory.root().to_owned(), place.path];
     let disks = Disks::start(directories, probe).map_err(RunError::Runtime)?;
     let (counts, write_errors) = (Arc::clone(&meters.fragments), disks.write_errors());
     let parts = BulkParts {
         me,
         clock,
         view,
-        files,
+        directory: fragments,
         options,
         fragment_options,
         held,

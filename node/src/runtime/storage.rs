@@ -4,6 +4,7 @@ mod catalog_file;
 pub(super) mod directory;
 pub(super) mod disk_space;
 pub(super) mod epoch_file;
+pub(super) mod fragments_path;
 pub(super) mod index_memory;
 pub(super) mod last_loss;
 pub(super) mod new_disk;

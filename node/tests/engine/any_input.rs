@@ -732,7 +732,7 @@ impl World {
                 self.unsynced.push_back(token);
                 self.applied(token, write)
             }
-            StoreRequest::Read { .. } => {
+            StoreRequest::Read { .. } | StoreRequest::ReadHead { .. } => {
                 let result = self.read();
                 StoreEvent::Read { token, result, synced: self.dice.one_in(2), rebuilding }
             }

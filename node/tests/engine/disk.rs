@@ -91,11 +91,13 @@ impl Disk {
             (StoreRequest::Write { .. }, Some(reason)) => {
                 Some(StoreEvent::Refused { token, reason })
             }
-            (StoreRequest::Read { .. }, _) if self.damaged => {
+            (StoreRequest::Read { .. } | StoreRequest::ReadHead { .. }, _) if self.damaged => {
                 let (result, rebuilding) = (Err(ReadError::Damaged), self.rebuilding);
                 Some(StoreEvent::Read { token, result, synced: true, rebuilding })
             }
-            (StoreRequest::Read { key, .. }, _) if self.unreadable.contains(key) => {
+            (StoreRequest::Read { key, .. } | StoreRequest::ReadHead { key, .. }, _)
+                if self.unreadable.contains(key) =>
+            {
                 let (result, rebuilding) = (Err(ReadError::Unreadable), self.rebuilding);
                 Some(StoreEvent::Read { token, result, synced: true, rebuilding })
             }

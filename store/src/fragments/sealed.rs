@@ -7,7 +7,9 @@ use kvorum_protocol::limits::CELL_BYTES;
 use super::format::{
     BLOCK_BYTES, Checked, HEAD_BYTES, PieceHead, Trailer, is_storable, piece_place,
 };
-use super::{FragmentDone, FragmentError, FragmentHead, FragmentName, SealedFragment};
+use super::{
+    FragmentDirectory, FragmentDone, FragmentError, FragmentHead, FragmentName, SealedFragment,
+};
 use crate::files::{File, Files};
 
 /// A sealed fragment whose head and trailer are sound.
@@ -18,8 +20,13 @@ pub(super) struct Sealed<F: Files> {
 }
 
 impl<F: Files> Sealed<F> {
-    pub(super) fn open(files: &F, name: &FragmentName) -> Result<Sealed<F>, FragmentError> {
-        let file = Checked::new(files.open_to_read(&name.to_string())?, name);
+    pub(super) fn open(
+        directory: &FragmentDirectory<F>,
+        name: &FragmentName,
+    ) -> Result<Sealed<F>, FragmentError> {
+        let file = name.to_string();
+        let file = directory.find(&file, |place| place.files.open_to_read(&file))?;
+        let file = Checked::new(file, name);
         // Read-ahead would only fetch another piece, and ranges are large enough without it.
         file.file.read_no_further();
         let end = file.file.len()?;

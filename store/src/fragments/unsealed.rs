@@ -7,10 +7,11 @@ use std::sync::Arc;
 use bytes::Bytes;
 use kvorum_protocol::ContentHash;
 
+use super::directory::Place;
 use super::format::{
     BLOCK_BYTES, Checked, HEAD_BYTES, PieceHead, Trailer, is_storable, piece_place, trailer_place,
 };
-use super::{FragmentError, FragmentHead, FragmentName, SealedFragment};
+use super::{FragmentDirectory, FragmentError, FragmentHead, FragmentName, SealedFragment};
 use crate::files::{File, FileError, Files};
 use crate::limits;
 
@@ -26,6 +27,8 @@ pub(super) struct Piece {
 /// A fragment that is being written.
 pub(super) struct Unsealed<F: Files> {
     file: Checked<F::File>,
+    /// The file's directory.
+    pub(super) place: Arc<Place<F>>,
     pub(super) head: Arc<FragmentHead>,
     unsynced_bytes: u64,
     /// The worker's use counter at the last access, for LRU eviction.
@@ -33,25 +36,32 @@ pub(super) struct Unsealed<F: Files> {
 }
 
 impl<F: Files> Unsealed<F> {
-    pub(super) fn create(files: &F, head: Arc<FragmentHead>) -> Result<Unsealed<F>, FileError> {
+    pub(super) fn create(
+        directory: &FragmentDirectory<F>,
+        head: Arc<FragmentHead>,
+    ) -> Result<Unsealed<F>, FileError> {
         let name = head.name();
-        let file = Checked::new(files.create(&name.unsealed())?, &name);
+        let (file, place) = directory.create(&name.unsealed())?;
+        let file = Checked::new(file, &name);
         file.write_block(0, HEAD_BYTES, &*head)?;
-        Ok(Unsealed { file, head, unsynced_bytes: 0, used: 0 })
+        Ok(Unsealed { file, place, head, unsynced_bytes: 0, used: 0 })
     }
 
     /// Reopens an unsealed fragment; `None` if its file does not exist.
     pub(super) fn open(
-        files: &F,
+        directory: &FragmentDirectory<F>,
         name: &FragmentName,
     ) -> Result<Option<Unsealed<F>>, FragmentError> {
-        let file = match files.open(&name.unsealed()) {
+        let file = name.unsealed();
+        let open = |place: &Arc<Place<F>>| Ok((place.files.open(&file)?, Arc::clone(place)));
+        let (file, place) = match directory.find(&file, open) {
             Err(error) if error.is_not_found() => return Ok(None),
-            file => Checked::new(file?, name),
+            opened => opened?,
         };
+        let file = Checked::new(file, name);
         let head =
             file.read_block(0, HEAD_BYTES)?.filter(is_storable).ok_or(FragmentError::Damaged)?;
-        Ok(Some(Unsealed { file, head: Arc::new(head), unsynced_bytes: 0, used: 0 }))
+        Ok(Some(Unsealed { file, place, head: Arc::new(head), unsynced_bytes: 0, used: 0 }))
     }
 
     /// Whether this piece was written before.

@@ -10,15 +10,15 @@ use super::format::is_storable;
 use super::sealed::Sealed;
 use super::unsealed::{Piece, Unsealed};
 use super::{
-    FragmentDone, FragmentError, FragmentHead, FragmentJob, FragmentName, FragmentOptions,
-    SealedFragment,
+    FragmentDirectory, FragmentDone, FragmentError, FragmentHead, FragmentJob, FragmentName,
+    FragmentOptions, SealedFragment,
 };
 use crate::files::{FileError, FileErrorKind, Files};
 use crate::limits;
 
 /// Writes, reads and checks fragments, one job at a time.
 pub struct FragmentWorker<F: Files> {
-    files: Arc<F>,
+    directory: Arc<FragmentDirectory<F>>,
     options: FragmentOptions,
     /// An LRU cache of open unsealed fragments. Others are reopened on demand.
     open: BTreeMap<FragmentName, Unsealed<F>>,
@@ -30,10 +30,18 @@ pub struct FragmentWorker<F: Files> {
 }
 
 impl<F: Files> FragmentWorker<F> {
-    /// A worker on a directory that [`open_fragments`](super::open_fragments) has tidied up.
+    /// A worker on a directory without subdirectories, which [`open_fragments`](super::open_fragments) has tidied up.
     pub fn new(files: Arc<F>, options: FragmentOptions) -> FragmentWorker<F> {
+        FragmentWorker::sharing(Arc::new(FragmentDirectory::flat(files)), options)
+    }
+
+    /// One of the workers of a directory.
+    pub fn sharing(
+        directory: Arc<FragmentDirectory<F>>,
+        options: FragmentOptions,
+    ) -> FragmentWorker<F> {
         let (open, failed_files) = (BTreeMap::new(), Vec::new());
-        FragmentWorker { files, options, open, used: 0, failed_files, syncs_at_once: false }
+        FragmentWorker { directory, options, open, used: 0, failed_files, syncs_at_once: false }
     }
 
     /// Sets whether each piece is synced immediately. That is slower, but log syncs never queue behind megabytes of fragments.
@@ -59,7 +67,7 @@ impl<F: Files> FragmentWorker<F> {
                 self.of_sealed(&name, |sealed| sealed.export(piece))
             }
             FragmentJob::Describe { names } => {
-                let describe = |name| (name, self.of_sealed(&name, |sealed| Ok(sealed.fragment)));
+                let describe = |name| (name, self.describe(&name));
                 Ok(FragmentDone::Described(names.into_iter().map(describe).collect()))
             }
             FragmentJob::Share { names, upload } => {
@@ -70,22 +78,16 @@ impl<F: Files> FragmentWorker<F> {
                 let scrubbed = self.of_sealed(&name, |sealed| sealed.scrub());
                 scrubbed.map(|bytes| FragmentDone::Sound { bytes })
             }
-            FragmentJob::List { stamp } => Ok(self.list(stamp)),
+            FragmentJob::List => Ok(FragmentDone::Listed(self.directory.list_changed())),
         };
         done.unwrap_or_else(FragmentDone::Failed)
     }
 
-    fn list(&self, known_stamp: Option<u64>) -> FragmentDone {
-        let stamp = self.files.stamp();
-        if stamp.is_some() && stamp == known_stamp {
-            return FragmentDone::Listed { stamp, names: None };
-        }
-        let Ok(files) = self.files.list() else {
-            return FragmentDone::Listed { stamp: None, names: Some(Vec::new()) };
-        };
-        let mut names = Vec::from_iter(files.iter().filter_map(|file| FragmentName::parse(file)));
-        names.sort_unstable();
-        FragmentDone::Listed { stamp, names: Some(names) }
+    fn describe(&self, name: &FragmentName) -> Result<SealedFragment, FragmentError> {
+        let fragment = self.of_sealed(name, |sealed| Ok(sealed.fragment))?;
+        // After a failure the file stays where it is, and the next description tries again.
+        let _ = self.directory.move_down(name);
+        Ok(fragment)
     }
 
     /// Reads from a sealed fragment. Corrupt fragments are discarded, so a bad read is retried first.
@@ -94,7 +96,7 @@ impl<F: Files> FragmentWorker<F> {
         name: &FragmentName,
         read: impl Fn(Sealed<F>) -> Result<T, FragmentError>,
     ) -> Result<T, FragmentError> {
-        let read = || read(Sealed::open(&*self.files, name)?);
+        let read = || read(Sealed::open(&self.directory, name)?);
         let retried = read().or_else(|first| {
             read().map_err(|second| if second == FragmentError::Damaged { first } else { second })
         });
@@ -106,7 +108,12 @@ impl<F: Files> FragmentWorker<F> {
 
     /// The error for a missing directory. It may return with all its files, so they count as unreadable and not as missing.
     fn directory_error(&self) -> Option<FileError> {
-        self.files.free_bytes().err().filter(|error| error.kind == FileErrorKind::NotFound)
+        self.directory
+            .top
+            .files
+            .free_bytes()
+            .err()
+            .filter(|error| error.kind == FileErrorKind::NotFound)
     }
 
     fn write(
@@ -132,7 +139,8 @@ impl<F: Files> FragmentWorker<F> {
         piece: Piece,
         bytes: &Bytes,
     ) -> Result<(), FragmentError> {
-        let (name, files, options) = (head.name(), Arc::clone(&self.files), self.options);
+        let (name, options) = (head.name(), self.options);
+        let files = Arc::clone(&self.directory.top.files);
         let unsynced_bytes = if self.syncs_at_once { 0 } else { options.unsynced_bytes };
         if self.unsealed(&name)?.is_none() {
             let Piece { number, length, hash } = piece;
@@ -143,7 +151,7 @@ impl<F: Files> FragmentWorker<F> {
                 Err(FragmentError::Missing) => {}
                 Err(error) => return Err(error),
             }
-            self.keep_open(Unsealed::create(&*files, Arc::clone(head))?);
+            self.keep_open(Unsealed::create(&self.directory, Arc::clone(head))?);
         }
         let unsealed = self.unsealed(&name)?.ok_or(FragmentError::Missing)?;
         if unsealed.head != *head {
@@ -158,14 +166,13 @@ impl<F: Files> FragmentWorker<F> {
 
     fn seal(&mut self, name: &FragmentName, length: u32) -> Result<SealedFragment, FragmentError> {
         self.remove_spoilt()?;
-        let files = Arc::clone(&self.files);
         let Some(unsealed) = self.unsealed(name)? else {
             let sealed = self.of_sealed(name, |sealed| Ok(sealed.fragment))?;
             return if sealed.length == length { Ok(sealed) } else { Err(FragmentError::Mismatch) };
         };
         let sealed = unsealed.seal(length).and_then(|sealed| {
-            files.rename(&name.unsealed(), &name.to_string())?;
-            files.sync_dir()?;
+            unsealed.place.change(|files| files.rename(&name.unsealed(), &name.to_string()))?;
+            unsealed.place.files.sync_dir()?;
             Ok(sealed)
         });
         match &sealed {
@@ -182,7 +189,7 @@ impl<F: Files> FragmentWorker<F> {
     /// The fragment of this name that is being written, if there is one.
     fn unsealed(&mut self, name: &FragmentName) -> Result<Option<&mut Unsealed<F>>, FragmentError> {
         if !self.open.contains_key(name)
-            && let Some(unsealed) = Unsealed::open(&*self.files, name)?
+            && let Some(unsealed) = Unsealed::open(&self.directory, name)?
         {
             self.keep_open(unsealed);
         }
@@ -213,14 +220,14 @@ impl<F: Files> FragmentWorker<F> {
     }
 
     fn remove_or_spoil(&mut self, file: String) {
-        if remove(&*self.files, &file).is_err() {
+        if self.directory.remove(&file).is_err() {
             self.failed_files.push(file);
         }
     }
 
     fn remove_spoilt(&mut self) -> Result<(), FileError> {
         while let Some(file) = self.failed_files.last() {
-            remove(&*self.files, file)?;
+            self.directory.remove(file)?;
             self.failed_files.pop();
         }
         Ok(())
@@ -235,7 +242,8 @@ impl<F: Files> FragmentWorker<F> {
         let (mut shared, mut made) = (Vec::new(), Vec::new());
         let linked = names.iter().try_for_each(|name| {
             let other = FragmentName { upload, ..*name };
-            match self.files.link(&name.to_string(), &other.to_string()) {
+            let (from, to) = (name.to_string(), other.to_string());
+            match self.directory.find(&from, |place| place.change(|it| it.link(&from, &to))) {
                 Ok(()) => made.push(other),
                 Err(error) if error.kind == FileErrorKind::AlreadyExists => {}
                 Err(error) if error.is_not_found() => return Ok(()),
@@ -244,14 +252,24 @@ impl<F: Files> FragmentWorker<F> {
             shared.push(other);
             Ok(())
         });
-        if let Err(error) = linked.and_then(|()| self.files.sync_dir()) {
+        if let Err(error) = linked.and_then(|()| self.sync_names(names)) {
             // A link that cannot be removed names a complete fragment, which the next startup finds.
             for link in made {
-                let _ = self.files.remove(&link.to_string());
+                let _ = self.directory.remove(&link.to_string());
             }
             return Err(error.into());
         }
         Ok(shared)
+    }
+
+    /// Syncs the directories that may have these fragments.
+    fn sync_names(&self, names: &[FragmentName]) -> Result<(), FileError> {
+        for same_key in names.chunk_by(|left, right| left.key == right.key) {
+            for place in self.directory.places(&same_key[0].to_string()) {
+                place.files.sync_dir()?;
+            }
+        }
+        Ok(())
     }
 
     /// Continues after a failure, and returns the first error.
@@ -260,7 +278,7 @@ impl<F: Files> FragmentWorker<F> {
         for name in names {
             self.open.remove(name);
             for file in [name.to_string(), name.unsealed()] {
-                removed = removed.and(remove(&*self.files, &file));
+                removed = removed.and(self.directory.remove(&file));
             }
         }
         Ok(removed?)
@@ -279,12 +297,4 @@ impl Piece {
 /// Whether the error loses the fragment being written. Other errors concern the caller or another fragment.
 fn is_fatal(error: FragmentError) -> bool {
     matches!(error, FragmentError::Full | FragmentError::Disk(_))
-}
-
-/// Removes a file, which may be gone already.
-pub(super) fn remove<F: Files>(files: &F, file: &str) -> Result<(), FileError> {
-    match files.remove(file) {
-        Err(error) if !error.is_not_found() => Err(error),
-        _ => Ok(()),
-    }
 }

@@ -12,7 +12,7 @@ use std::sync::Arc;
 use super::last_sync::LastSync;
 use super::{
     BatchHeader, FileName, Handle, Handles, Location, LogEntry, SEGMENT_HEADER_BYTES,
-    SegmentHeader, SegmentId, SegmentKind, append_frame, segment_name,
+    SegmentHeader, SegmentId, SegmentKind, append_frame, is_filled, segment_name,
 };
 use crate::files::{File, FileError, FileErrorKind, FileOperation, Files, preallocate};
 use crate::job::{CommitJob, Committed, Done, Finished};
@@ -53,6 +53,12 @@ pub(crate) struct Written {
     pub(crate) spares_used: Vec<u32>,
     pub(crate) bytes: u64,
     pub(crate) syncs: u32,
+}
+
+impl Written {
+    pub(crate) fn has_begun_bulk_segment(&self) -> bool {
+        self.extents.iter().any(|it| it.kind == SegmentKind::Bulk && it.first_batch == self.batch)
+    }
 }
 
 /// How the log is cut into segments.
@@ -286,7 +292,7 @@ impl<F: Files> Committer<F> {
         let id = self.next_segment;
         self.next_segment = SegmentId(id.0 + 1);
         let name = segment_name(id, kind);
-        let opened = self.make_file(&name, needed, spares, written);
+        let opened = self.make_file((&name, kind), needed, spares, written);
         if opened.is_err() {
             // An unfinished file only takes space. If it cannot be removed now, the next startup removes it.
             let _ = self.handles.files().remove(&name);
@@ -301,7 +307,7 @@ impl<F: Files> Committer<F> {
     /// Creates a segment's file, or takes a spare one. Returns it with its size.
     fn make_file(
         &self,
-        name: &str,
+        (name, kind): (&str, SegmentKind),
         needed: usize,
         spares: &mut Vec<u32>,
         written: &mut Written,
@@ -313,9 +319,9 @@ impl<F: Files> Committer<F> {
             let file = files.create(name)?;
             preallocate(&file, wanted as u64)?;
             (file, wanted as u32)
-        } else if let Some(spare) = spares.last().copied() {
+        } else if let Some(spare) = best_spare(spares, kind) {
             files.rename(&FileName::Spare(spare).to_string(), name)?;
-            spares.pop();
+            spares.retain(|other| *other != spare);
             written.spares_used.push(spare);
             (files.open(name)?, self.shape.segment_bytes)
         } else {
@@ -389,6 +395,12 @@ impl<F: Files> Committer<F> {
         written.extents.push(*extent);
         written.bytes += buffer.len() as u64;
     }
+}
+
+/// The newest spare that suits a kind of segment, or else any.
+fn best_spare(spares: &[u32], kind: SegmentKind) -> Option<u32> {
+    let suits = |spare: &&u32| is_filled(**spare) == (kind == SegmentKind::Main);
+    spares.iter().rfind(suits).or(spares.last()).copied()
 }
 
 /// Upper bounds for the entries' bytes in the main and in the bulk segment.

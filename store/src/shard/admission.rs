@@ -47,6 +47,7 @@ impl Shard {
             StoreRequest::Scrub { .. }
             | StoreRequest::EndRebuilding { .. }
             | StoreRequest::Read { .. }
+            | StoreRequest::ReadHead { .. }
             | StoreRequest::Digest { .. }
             | StoreRequest::Inspect { .. }
             | StoreRequest::Hints { .. }
@@ -80,9 +81,14 @@ impl Shard {
         self.index_bytes() >= self.options.index_limit_bytes
     }
 
-    /// The index's memory, including an estimate for keys that are not indexed yet.
+    /// Reports the memory of the node's list of fragments, which counts towards the index's limit.
+    pub fn note_inventory_bytes(&mut self, bytes: u64) {
+        self.inventory_bytes = bytes;
+    }
+
+    /// The index's memory, including the inventory and an estimate for keys that are not indexed yet.
     pub(super) fn index_bytes(&self) -> u64 {
-        self.index_bytes + self.unindexed.unknown_bytes()
+        self.index_bytes + self.inventory_bytes + self.unindexed.unknown_bytes()
     }
 
     /// Whether this write would exceed the limits on unsynced or unindexed data. A single write is always accepted.

@@ -353,7 +353,10 @@ impl Shard {
         self.commits.last_batch = written.batch;
         self.commits.pending_bytes -= batch.bytes;
         self.checkpoint.note_written(self.now, written.bytes);
-        self.space.spares.retain(|spare| !written.spares_used.contains(spare));
+        if !written.spares_used.is_empty() {
+            self.space.spares.retain(|spare| !written.spares_used.contains(spare));
+            self.space.was_last_for_bulk = written.has_begun_bulk_segment();
+        }
         self.segments.extend(&written.extents);
         let newest = entries[batch.moves.len()..].last().map(|entry| entry.sequence);
         let mut logged = entries.drain(..).zip(written.locations.drain(..));

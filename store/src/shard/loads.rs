@@ -1,7 +1,7 @@
 //! Cache misses: operations on keys that are not in the table.
 //!
 //! A key is loaded inline if that needs no disk I/O. Otherwise its operations queue, in order, until a reader has fetched the record.
-//! Digest requests are answered from the index. They and most reads do not add the key to the table.
+//! Digest requests are answered from the index. They, heads and most reads do not add the key to the table.
 
 use std::collections::{BTreeSet, VecDeque};
 
@@ -49,8 +49,11 @@ impl Operation {
         matches!(self, Operation::Serve(StoreRequest::Write { hint: Some(_), .. }))
     }
 
-    fn wants_digest(&self) -> bool {
-        matches!(self, Operation::Serve(StoreRequest::Digest { .. }))
+    fn need(&self) -> Need {
+        match self {
+            Operation::Serve(request) => need_of(request),
+            _ => Need::Record,
+        }
     }
 
     fn token(&self) -> Option<Token> {
@@ -129,8 +132,8 @@ impl Loads {
             // Compaction may have brought the key in meanwhile.
             if let Some(waiting) = self.keys.get_mut(&key).filter(|waiting| waiting.job.is_none()) {
                 waiting.job = Some(number);
-                let is_little = waiting.operations.iter().all(Operation::wants_digest);
-                let need = need(is_little, &key, in_doubt);
+                let most = waiting.operations.iter().map(Operation::need).max();
+                let need = need(most.unwrap_or(Need::Digest), &key, in_doubt);
                 keys.push((key, need));
             }
         }
@@ -172,9 +175,17 @@ impl Loads {
     }
 }
 
-/// Whether to load a key's record or only its digest. A record that is `in_doubt` is always read.
-fn need(wants_digest: bool, key: &RecordKey, in_doubt: &BTreeSet<RecordKey>) -> Need {
-    if wants_digest && !in_doubt.contains(key) { Need::Digest } else { Need::Record }
+fn need_of(request: &StoreRequest) -> Need {
+    match request {
+        StoreRequest::Digest { .. } => Need::Digest,
+        StoreRequest::ReadHead { .. } => Need::Head,
+        _ => Need::Record,
+    }
+}
+
+/// How much of a key's record to load. A record that is `in_doubt` is always read.
+fn need(wanted: Need, key: &RecordKey, in_doubt: &BTreeSet<RecordKey>) -> Need {
+    if wanted == Need::Record || in_doubt.contains(key) { Need::Record } else { wanted }
 }
 
 /// Why operations are refused after a failed read.
@@ -205,8 +216,7 @@ impl Shard {
             return;
         }
         let key = request.key().expect("only what has a key is looked up");
-        let is_little = matches!(request, StoreRequest::Digest { .. });
-        let need = need(is_little, key, &self.doubts.keys);
+        let need = need(need_of(&request), key, &self.doubts.keys);
         let loaded = if self.loads.keys.contains_key(key) { None } else { load(key, need) };
         let Some(loaded) = loaded else {
             return self.loads.queue(key.clone(), Operation::Serve(request));
@@ -268,9 +278,11 @@ impl Shard {
             }
             match loaded {
                 _ if operations.is_empty() => {}
-                Loaded::Digest { .. } if self.is_reindexing() => self.refuse_all(operations),
-                // Operations that were queued meanwhile need the whole record.
-                Loaded::Digest { .. } => {
+                Loaded::Digest { .. } | Loaded::Head(_) if self.is_reindexing() => {
+                    self.refuse_all(operations)
+                }
+                // Operations that were queued meanwhile need more of the record.
+                Loaded::Digest { .. } | Loaded::Head(_) => {
                     operations.into_iter().for_each(|more| self.loads.queue(key.clone(), more));
                 }
                 loaded => match self.take_in(&key, loaded) {
@@ -288,7 +300,18 @@ impl Shard {
                 let (result, rebuilding) = (Ok(Some(*digest)), self.may_lack_writes(key));
                 StoreEvent::Digest { token: *token, result, synced: true, rebuilding }
             }
-            (StoreRequest::Read { token, key }, Loaded::Found { logged, .. }) => {
+            (StoreRequest::Digest { token, key }, Loaded::Head(head)) => {
+                let (result, rebuilding) = (Ok(Some(head.digest)), self.may_lack_writes(key));
+                StoreEvent::Digest { token: *token, result, synced: true, rebuilding }
+            }
+            (StoreRequest::ReadHead { token, key }, Loaded::Head(head)) => {
+                let rebuilding = self.may_lack_writes(key);
+                StoreEvent::Head { token: *token, head: head.clone(), rebuilding }
+            }
+            (
+                StoreRequest::Read { token, key } | StoreRequest::ReadHead { token, key },
+                Loaded::Found { logged, .. },
+            ) => {
                 let Logged::Record(record) = &**logged else { return false };
                 if record.in_doubt || key.space != Space::Owned || self.table.admits_one_off_key() {
                     return false;
@@ -322,7 +345,9 @@ impl Shard {
                 return Err(Unserved::Index);
             }
             Loaded::Absent => return Ok(()),
-            Loaded::Digest { .. } => unreachable!("a digest is not taken in"),
+            Loaded::Digest { .. } | Loaded::Head(_) => {
+                unreachable!("only whole records are cached")
+            }
             Loaded::Found { entry, logged } => match *logged {
                 Logged::Record(record) => {
                     self.note_read(&record);
@@ -405,7 +430,9 @@ impl Shard {
         let mut others = VecDeque::new();
         for operation in operations {
             match operation {
-                Operation::Serve(StoreRequest::Read { token, .. }) => {
+                Operation::Serve(
+                    StoreRequest::Read { token, .. } | StoreRequest::ReadHead { token, .. },
+                ) => {
                     self.events.push_back(StoreEvent::Read {
                         token,
                         result: Err(error),

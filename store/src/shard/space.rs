@@ -4,6 +4,7 @@
 //! spare can be created, the remaining ones are rationed: client writes are refused first, then peer writes, then deletes. The last spare
 //! is reserved for compaction, the only way to free space. On a copy-on-write or compressing file system, preallocation reserves nothing.
 //! Once a batch has run out of space there, client writes are also refused while the free space is less than the spares' size.
+//! A spare that replaces a bulk segment's is not filled with zeros, which would double the bytes written for large records.
 //!
 //! **Compaction** rewrites the live entries of a sealed segment so that its file can be freed. The compactor reads part of the segment and
 //! drops the entries that the index shows to be dead. The core checks the rest against the table, which is newer. Entries that are still
@@ -29,7 +30,7 @@ use crate::limits;
 use crate::log::committer::SegmentExtent;
 use crate::log::{
     BatchHeader, Copies, EntryBody, Location, LogEntry, Logged, SEGMENT_HEADER_BYTES, SegmentId,
-    SegmentKind,
+    SegmentKind, is_filled,
 };
 use crate::manifest::SegmentRecord;
 use crate::options::ShardOptions;
@@ -332,6 +333,8 @@ impl Segments {
 pub(crate) struct Space {
     pub(super) spares: Vec<u32>,
     next_spare: u32,
+    /// The last spare that was used has become a bulk segment.
+    pub(super) was_last_for_bulk: bool,
     /// The disk had no room for another spare.
     pub(super) full: bool,
     /// A write to a preallocated file ran out of space, so preallocation reserves nothing on this file system.
@@ -347,6 +350,7 @@ impl Space {
         Space {
             spares,
             next_spare,
+            was_last_for_bulk: false,
             full: false,
             holds_nothing: false,
             free_bytes: None,
@@ -365,9 +369,10 @@ impl Space {
     }
 
     /// The number of a new spare.
-    pub(super) fn next_spare(&mut self) -> u32 {
-        self.next_spare += 1;
-        self.next_spare - 1
+    fn next_spare(&mut self, will_be_filled: bool) -> u32 {
+        let spare = self.next_spare + u32::from(is_filled(self.next_spare) != will_be_filled);
+        self.next_spare = spare + 1;
+        spare
     }
 }
 
@@ -470,7 +475,8 @@ impl Shard {
             return None;
         }
         self.space.retry_at = None;
-        let spare = self.space.next_spare();
+        let has_one_for_main = self.space.spares.iter().any(|spare| is_filled(*spare));
+        let spare = self.space.next_spare(!(self.space.was_last_for_bulk && has_one_for_main));
         Some(CompactJob(Compacting::Prepare { spare, bytes: self.options.segment_bytes }))
     }
 
@@ -579,7 +585,7 @@ impl Shard {
             _ => false,
         })?;
         let (segment, kind) = (ready.extent.id, ready.extent.kind);
-        let keep_as = self.takes_spares().then(|| self.space.next_spare());
+        let keep_as = self.takes_spares().then(|| self.space.next_spare(true));
         let bytes = self.options.segment_bytes;
         Some(CompactJob(Compacting::Retire { segment, kind, keep_as, bytes }))
     }

@@ -2,11 +2,13 @@
 
 use kvorum_protocol::SetDigest;
 
-use crate::index::{EntryState, EntrySum, IndexEntry, IndexError, Sentinel};
+use crate::index::{EntryState, EntrySum, HeadEntry, IndexEntry, IndexError, Sentinel};
 use crate::log::{Location, SegmentId, put_varint, take_varint};
 
-/// The index format version, stored at the start of the sentinel. An index of any other version is rebuilt.
-const VERSION: u8 = 4;
+/// The index format version, stored at the start of the sentinel. An index of a version that is not read is rebuilt.
+const VERSION: u8 = 5;
+/// The previous version, which is still read. It differs only in having no [`HEAD`].
+const VERSION_WITHOUT_HEADS: u8 = 4;
 /// Set in an entry's first byte for a removal marker.
 const REMOVED: u8 = 1;
 /// Flag: all values expire.
@@ -15,6 +17,8 @@ const EXPIRES: u8 = 2;
 const UPLOADS: u8 = 4;
 /// Flag: the digest of the whole set follows that of the live versions.
 const WHOLE: u8 = 8;
+/// Flag: a [`HeadEntry`] comes last.
+const HEAD: u8 = 16;
 
 /// Bytes of an encoded sentinel.
 const SENTINEL_BYTES: usize = 1 + 16 + 3 * 8;
@@ -27,6 +31,7 @@ pub fn encode_entry(entry: &IndexEntry, out: &mut Vec<u8>) {
     };
     let flags = if entry.expires_at_ms.is_some() { flags | EXPIRES } else { flags };
     let flags = if entry.has_uploads { flags | UPLOADS } else { flags };
+    let flags = if entry.head.is_some() { flags | HEAD } else { flags };
     out.push(if entry.set_digest.is_some() { flags | WHOLE } else { flags });
     put_varint(out, entry.sequence);
     put_varint(out, u64::from(entry.location.segment.0));
@@ -44,6 +49,12 @@ pub fn encode_entry(entry: &IndexEntry, out: &mut Vec<u8>) {
     if let Some(SetDigest(digest)) = &entry.set_digest {
         out.extend_from_slice(digest);
     }
+    if let Some(head) = &entry.head {
+        for number in [head.before_bytes, head.after_bytes, head.position.into()] {
+            put_varint(out, number.into());
+        }
+        out.extend_from_slice(&head.checksum);
+    }
 }
 
 /// Reads what [`encode_entry`] wrote.
@@ -53,7 +64,7 @@ pub fn encode_entry(entry: &IndexEntry, out: &mut Vec<u8>) {
 pub fn decode_entry(bytes: &[u8]) -> Result<IndexEntry, IndexError> {
     let mut reader = Reader { bytes };
     let [flags] = reader.array()?;
-    if flags & !(REMOVED | EXPIRES | UPLOADS | WHOLE) != 0 {
+    if flags & !(REMOVED | EXPIRES | UPLOADS | WHOLE | HEAD) != 0 {
         return Err(IndexError::Damaged);
     }
     let sequence = reader.varint()?;
@@ -71,6 +82,7 @@ pub fn decode_entry(bytes: &[u8]) -> Result<IndexEntry, IndexError> {
     let expires_at_ms = if flags & EXPIRES != 0 { Some(reader.varint()?) } else { None };
     let digest = u128::from_be_bytes(reader.array()?);
     let set_digest = if flags & WHOLE != 0 { Some(SetDigest(reader.array()?)) } else { None };
+    let head = if flags & HEAD != 0 { Some(reader.head()?) } else { None };
     match reader.bytes {
         [] => Ok(IndexEntry {
             sequence,
@@ -82,6 +94,7 @@ pub fn decode_entry(bytes: &[u8]) -> Result<IndexEntry, IndexError> {
             expires_at_ms,
             digest,
             set_digest,
+            head,
         }),
         _ => Err(IndexError::Damaged),
     }
@@ -108,7 +121,7 @@ pub fn decode_sentinel(bytes: &[u8]) -> Result<Sentinel, IndexError> {
     if bytes.len() != SENTINEL_BYTES {
         return Err(IndexError::Damaged);
     }
-    if version != VERSION {
+    if version != VERSION && version != VERSION_WITHOUT_HEADS {
         return Err(IndexError::OtherFormat);
     }
     let store_id = u128::from_be_bytes(reader.array()?);
@@ -127,6 +140,15 @@ impl Reader<'_> {
         let (head, rest) = self.bytes.split_first_chunk().ok_or(IndexError::Damaged)?;
         self.bytes = rest;
         Ok(*head)
+    }
+
+    fn head(&mut self) -> Result<HeadEntry, IndexError> {
+        Ok(HeadEntry {
+            before_bytes: self.small()?,
+            after_bytes: self.small()?,
+            position: u16::try_from(self.small()?).map_err(|_| IndexError::Damaged)?,
+            checksum: self.array()?,
+        })
     }
 
     fn varint(&mut self) -> Result<u64, IndexError> {

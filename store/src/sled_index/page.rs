@@ -50,7 +50,7 @@ impl<'a> Item<'a> {
     fn write(self, out: &mut Vec<u8>) {
         put_varint(out, self.shared as u64);
         put_varint(out, self.rest.len() as u64);
-        out.push(u8::try_from(self.length).expect("an entry has less than a hundred bytes"));
+        out.push(u8::try_from(self.length).expect("an entry has less than 256 bytes"));
         out.extend_from_slice(self.rest);
     }
 }

@@ -65,6 +65,7 @@ fn entry(sequence: u64) -> IndexEntry {
         expires_at_ms: None,
         digest: 3,
         set_digest: Some(SetDigest([4; 16])),
+        head: None,
     }
 }
 
@@ -183,6 +184,12 @@ fn entry_of(state: EntryState, expires_at_ms: Option<u64>) -> IndexEntry {
         expires_at_ms,
         digest: 7 << 100,
         set_digest: expires_at_ms.map(|_| SetDigest([9; 16])),
+        head: expires_at_ms.map(|_| crate::index::HeadEntry {
+            before_bytes: 90,
+            after_bytes: u32::MAX,
+            position: 300,
+            checksum: [5; 8],
+        }),
     }
 }
 
@@ -224,7 +231,7 @@ fn cut_surplus_and_unknown_bytes_are_damage_and_never_a_panic() {
     bytes.push(0);
     assert_eq!(decode_entry(&bytes), Err(IndexError::Damaged));
     bytes.pop();
-    bytes[0] |= 16;
+    bytes[0] |= 32;
     assert_eq!(decode_entry(&bytes), Err(IndexError::Damaged));
     assert_eq!(
         decode_entry(&[1, 0, 255, 255, 255, 255, 255, 255, 255, 255, 255, 255]),
@@ -399,7 +406,9 @@ fn fuzz_index_entries() {
     Target::new(samples).run(|input| {
         let entry =
             decode_entry(input).map(|entry| assert_eq!(decode_entry(&encoded(&entry)), Ok(entry)));
-        let sentinel = decode_sentinel(input).map(|read| assert_eq!(encode_sentinel(&read), input));
+        // The first byte is the version, of which two are read.
+        let sentinel =
+            decode_sentinel(input).map(|read| assert_eq!(encode_sentinel(&read)[1..], input[1..]));
         entry.or(sentinel).ok()
     });
 }

@@ -2,11 +2,11 @@
 
 use std::sync::Arc;
 
-use crate::files::{File, FileError, Files, preallocate};
+use crate::files::{File, FileError, Files, preallocate, reserve};
 use crate::index::{Index, IndexError};
 use crate::job::{Candidate, CompactJob, Compacting, CompactionStep, Done, Finished, StepError};
 use crate::log::scan::{ScannedEntry, Window, read_window};
-use crate::log::{FileName, Handles, SegmentId, SegmentKind, segment_name};
+use crate::log::{FileName, Handles, SegmentId, SegmentKind, is_filled, segment_name};
 
 /// Reads sealed segments for entries that may be live, makes spare files and removes emptied ones. All decisions are the shard's.
 #[derive(Clone)]
@@ -59,7 +59,8 @@ impl<F: Files, I: Index> Compactor<F, I> {
         let name = FileName::Spare(spare).to_string();
         let files = self.handles.files();
         let file = files.create(&name)?;
-        let made = preallocate(&file, u64::from(bytes)).and_then(|()| files.sync_dir());
+        let allocate = if is_filled(spare) { preallocate } else { reserve };
+        let made = allocate(&file, u64::from(bytes)).and_then(|()| files.sync_dir());
         if made.is_err() {
             // An unfinished file only takes space. If it cannot be removed now, the next startup removes it.
             let _ = files.remove(&name);

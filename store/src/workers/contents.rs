@@ -387,7 +387,7 @@ impl<F: Files, I: Index> Reader<F, I> {
                 Logged::Removal { .. } => Ok(None),
             },
             Loaded::Absent | Loaded::Removed { .. } => Ok(None),
-            Loaded::Digest { .. } => unreachable!("the record was asked for"),
+            Loaded::Digest { .. } | Loaded::Head(_) => unreachable!("the record was asked for"),
             Loaded::Damaged { .. } => Err(ReadError::Damaged),
             Loaded::Unreadable { .. } => Err(ReadError::Unreadable),
             Loaded::IndexFailed => Err(ReadError::IndexDamaged),

@@ -467,6 +467,7 @@ mod tests {
             expires_at_ms: None,
             digest: 1,
             set_digest: None,
+            head: None,
         };
         old.inspect(|old| sum.subtract(&[key], *old));
         new.inspect(|new| sum.add(&[key], *new));

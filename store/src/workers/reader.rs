@@ -4,16 +4,19 @@ use std::ops::ControlFlow;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use kvorum_protocol::RecordKey;
+use kvorum_protocol::key::EncodedHead;
+use kvorum_protocol::{RecordKey, SetHead};
 
 use super::contents;
 use crate::clock::Now;
 use crate::event::ReadError;
 use crate::files::{File, Files};
-use crate::index::{EntryState, Index, IndexEntry};
+use crate::index::{EntryState, HeadEntry, Index, IndexEntry};
 use crate::job::{Digested, Done, Finished, Loaded, Need, ReadJob, Reading, Undigested};
 use crate::limits;
-use crate::log::{Handle, Handles, Location, Logged, SegmentKind, parse_frame};
+use crate::log::{
+    FRAME_HEADER_BYTES, Handle, Handles, Location, Logged, SegmentId, SegmentKind, parse_frame,
+};
 use crate::request::StoreRequest;
 use crate::shard::Shard;
 
@@ -111,6 +114,11 @@ impl<F: Files, I: Index> Reader<F, I> {
             ControlFlow::Break(loaded) => return loaded,
             ControlFlow::Continue(entry) => entry,
         };
+        if need == Need::Head
+            && let Some(head) = self.read_head(key, &entry)
+        {
+            return Loaded::Head(Box::new(head));
+        }
         let again = |first| self.read(key, &entry).map_err(|second| (first, second));
         match self.read(key, &entry).or_else(again) {
             Ok(logged) => Loaded::Found { entry, logged: Box::new(logged) },
@@ -120,17 +128,40 @@ impl<F: Files, I: Index> Reader<F, I> {
         }
     }
 
+    fn handle(&self, segment: SegmentId) -> Option<Arc<Handle<F>>> {
+        // The kind is only needed for the file's name.
+        let mut kinds = [SegmentKind::Main, SegmentKind::Bulk].into_iter();
+        kinds.find_map(|kind| self.handles.open(segment, kind).ok())
+    }
+
+    /// Reads a record's head. After any failure the caller reads the whole record, which tells whether it is corrupt.
+    fn read_head(&self, key: &RecordKey, entry: &IndexEntry) -> Option<SetHead> {
+        let HeadEntry { before_bytes, after_bytes, position, checksum } = entry.head?;
+        let digest = entry.set_digest?;
+        let Location { segment, offset, length } = entry.location;
+        let record_bytes = length.checked_sub(FRAME_HEADER_BYTES as u32)?;
+        let value_bytes = record_bytes.checked_sub(before_bytes)?.checked_sub(after_bytes)?;
+        let handle = self.handle(segment)?;
+        let read = |from: u32, length: u32| {
+            let mut bytes = vec![0; length as usize];
+            let place = u64::from(offset) + FRAME_HEADER_BYTES as u64 + u64::from(from);
+            handle.file.read_at(place, &mut bytes).ok().map(|_| bytes)
+        };
+        let before = read(0, before_bytes)?;
+        let after = read(before_bytes + value_bytes, after_bytes)?;
+        let head = EncodedHead { before, after, position };
+        if head.checksum() != checksum {
+            return None;
+        }
+        let (record, dot) = head.decode(value_bytes)?;
+        let head = SetHead { set: record.set, digest, left_out: (dot, value_bytes) };
+        (record.key == *key).then_some(head)
+    }
+
     /// Reads the record that an index entry names.
     pub(super) fn read(&self, key: &RecordKey, entry: &IndexEntry) -> Result<Logged, Unread> {
         let location = entry.location;
-        let handle = match self.handles.get(location.segment) {
-            Some(handle) => handle,
-            // The kind is only needed for the file's name.
-            None => [SegmentKind::Main, SegmentKind::Bulk]
-                .into_iter()
-                .find_map(|kind| self.handles.open(location.segment, kind).ok())
-                .ok_or(Unread::File)?,
-        };
+        let handle = self.handle(location.segment).ok_or(Unread::File)?;
         let mut bytes = vec![0; location.length as usize];
         let read = handle.file.read_at(u64::from(location.offset), &mut bytes);
         bytes.truncate(read.map_err(|_| Unread::File)?);

@@ -34,6 +34,7 @@ pub(crate) struct Outcome {
     pub(crate) collecting: bool,
     pub(crate) durable: bool,
     pub(crate) read: Option<Result<Option<EncodedSet>, ReadError>>,
+    pub(crate) head: Option<kvorum_protocol::SetHead>,
     pub(crate) digest: Option<Result<Option<SetDigest>, ReadError>>,
     pub(crate) inspection: Option<kvorum_store::Inspection>,
     /// Whether the result may lack writes.
@@ -187,6 +188,7 @@ impl Store {
                     let outcome = self.of(token);
                     (outcome.read, outcome.rebuilding) = (Some(result), rebuilding);
                 }
+                StoreEvent::Head { token, head, .. } => self.of(token).head = Some(*head),
                 StoreEvent::Digest { token, result, rebuilding, .. } => {
                     let outcome = self.of(token);
                     (outcome.digest, outcome.rebuilding) = (Some(result), rebuilding);

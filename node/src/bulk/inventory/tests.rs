@@ -81,7 +81,8 @@ fn random_changes_leave_it_equal_to_a_model() {
         }
         let uploads = BTreeSet::from_iter(held.iter().map(UploadName::of));
         let due = uploads.iter().copied().filter(|it| !settled.contains_key(it));
-        let waiting = Vec::from_iter(settled.iter().filter(|it| *it.1 == PEER).map(|it| *it.0));
+        let on_peer = settled.iter().filter(|(_, holder)| **holder == PEER);
+        let waiting = Vec::from_iter(on_peer.map(|(upload, _)| *upload));
         assert_eq!(all(|last| inventory.next_fragment(last)), Vec::from_iter(held.clone()));
         assert_eq!((inventory.fragments(), inventory.uploads()), (held.len(), uploads.len()));
         assert_eq!(all(|last| inventory.next_due(last)), Vec::from_iter(due));

@@ -48,8 +48,8 @@ pub(crate) struct Entry {
 pub(crate) struct Unsettled {
     entries: BTreeMap<UploadName, Entry>,
     unchecked: BTreeSet<UploadName>,
-    /// The upload that is being checked, unless it was marked again since.
-    checking: Option<UploadName>,
+    /// The uploads that are being visited, unless they were marked since their visits began.
+    checking: BTreeSet<UploadName>,
     fragments: u64,
     /// Indexed by [`Risk`].
     counts: [ValueCount; 4],
@@ -140,7 +140,7 @@ impl Unsettled {
     /// Marks an upload as unchecked, because it may have lost redundancy.
     pub(crate) fn mark(&mut self, upload: UploadName) {
         self.unchecked.insert(upload);
-        self.checking.take_if(|checking| *checking == upload);
+        self.checking.remove(&upload);
         self.update(upload, |entry| entry.fragments = entry.fragments.max(1));
     }
 
@@ -152,12 +152,16 @@ impl Unsettled {
     }
 
     pub(crate) fn begin_check(&mut self, upload: UploadName) {
-        self.checking = Some(upload);
+        self.checking.insert(upload);
+    }
+
+    pub(crate) fn end_visit(&mut self, upload: UploadName) {
+        self.checking.remove(&upload);
     }
 
     /// Records a check's result. The mark is cleared unless the upload was marked again during the check.
     pub(crate) fn end_check(&mut self, upload: UploadName, change: impl FnOnce(&mut Entry)) {
-        if self.checking == Some(upload) {
+        if self.checking.contains(&upload) {
             self.unchecked.remove(&upload);
         }
         self.update(upload, change);

@@ -4,7 +4,7 @@
 //! |---|---|
 //! | the value is replaced, deleted or expired | a notice from each of the key's owners |
 //! | another holder loses or removes a fragment | a comparison, in each round's interval and in every check (`compare.rs`) |
-//! | a local file is removed | a listing of the directory, if that has changed |
+//! | a local file is removed | a listing of its directory, if another process has changed that |
 //! | a holder stays down, or too many are down | the time that they have been down |
 //! | anything else, such as a value whose notices were all lost | the slow pass (`round.rs`) |
 //!
@@ -13,7 +13,7 @@
 use std::collections::BTreeSet;
 
 use kvorum_ring::{NodeId, PartitionId};
-use kvorum_store::{FragmentName, Now};
+use kvorum_store::{FragmentListing, Now};
 
 use crate::bulk::inventory::HolderSet;
 use crate::bulk::message::{BulkFrame, BulkMessage, UploadName};
@@ -31,8 +31,6 @@ pub(crate) struct Monitor {
     list_ns: Option<u64>,
     /// When the running listing began.
     listing_since_ns: Option<u64>,
-    /// The directory's stamp before its last listing.
-    stamp: Option<u64>,
 }
 
 impl Monitor {
@@ -70,7 +68,7 @@ impl Bulk {
         let needs_listing = has_placements && self.monitor.listing_since_ns.is_none();
         if fires(&mut self.monitor.list_ns, now, needs_listing, round_ms) {
             (self.monitor.list_ns, self.monitor.listing_since_ns) = (None, Some(now.mono_ns));
-            let (job, what) = self.holder.list_files(self.monitor.stamp);
+            let (job, what) = self.holder.list_files();
             self.effects.push_back(BulkEffect::Disk { job, what });
         }
 
@@ -113,20 +111,13 @@ impl Bulk {
         }
     }
 
-    /// Handles a listing. `files` is `None` if the directory has not changed.
-    pub(in crate::bulk) fn handle_listing(
-        &mut self,
-        now: Now,
-        stamp: Option<u64>,
-        files: Option<&[FragmentName]>,
-    ) {
-        self.monitor.stamp = stamp;
+    pub(in crate::bulk) fn handle_listing(&mut self, now: Now, listing: &FragmentListing) {
         let since_ns = self.monitor.listing_since_ns.take().unwrap_or(now.mono_ns);
         let rest_ns = now.mono_ns.saturating_sub(since_ns).saturating_mul(limits::ROUND_SHARE);
         let next_ns = now.after_ms(self.options.round_ms).max(now.mono_ns.saturating_add(rest_ns));
         self.monitor.list_ns = Some(next_ns);
         let inventory = self.holder.inventory_mut();
-        for upload in files.map(|files| inventory.lacking_files(files)).unwrap_or_default() {
+        for upload in inventory.lacking_files(listing) {
             inventory.make_urgent(upload);
         }
     }

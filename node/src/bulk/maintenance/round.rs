@@ -11,6 +11,8 @@
 //! For each margin only the first and last upload are stored, and all uploads between them are visited again. That takes constant memory,
 //! and a visit is cheap compared with a reconstruction. Failed work waits until a round defers it again.
 //!
+//! Several visits run at once, but never two of one upload. They begin in this order: a visit that cannot begin yet holds up the later ones.
+//!
 //! A new layout starts a round at once. The layout change waits for the migration, so an otherwise idle node revisits its
 //! [backlog](super::backlog): quickly while that shrinks, and with exponential backoff when it does not. Until the change
 //! ends, it does so at least once a minute, because the next round may be hours away.
@@ -82,16 +84,21 @@ struct Passes {
     slow_pass_ms: u64,
 }
 
+#[derive(Clone, Copy, Debug)]
+struct Scheduled {
+    visit: Visit,
+    is_requested: bool,
+}
+
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Round {
-    /// `None` if no upload is ever settled.
+    /// `None` if no upload is ever settled. Visits then run one at a time.
     passes: Option<Passes>,
     /// The last upload visited in the current round.
     last: Option<UploadName>,
-    /// A visit is running.
-    is_busy: bool,
-    /// The running or last visit was requested.
-    is_requested: bool,
+    running: BTreeMap<UploadName, Scheduled>,
+    /// The next visit, while it cannot begin.
+    held_up: Option<Scheduled>,
     /// Other work precedes the next requested visit.
     yields: bool,
     began_ns: u64,
@@ -119,17 +126,38 @@ impl Round {
         Round { passes: Some(passes), ..Round::default() }
     }
 
-    /// When the next visit is due, in monotonic nanoseconds, if none is under way.
+    pub(crate) fn most_visits(&self) -> usize {
+        if self.passes.is_some() { limits::CONCURRENT_VISITS } else { 1 }
+    }
+
+    fn is_full(&self) -> bool {
+        self.running.len() >= self.most_visits()
+    }
+
+    /// Reconstruction and migration take memory and bandwidth, so fewer visits may do them.
+    fn can_begin(&self, visit: &Visit) -> bool {
+        let working = self.running.values().filter(|it| it.visit.reconstructs.is_some());
+        !self.running.contains_key(&visit.upload)
+            && (visit.reconstructs.is_none() || working.count() < limits::CONCURRENT_REPAIRS)
+    }
+
+    /// When the next visit is due, in monotonic nanoseconds. `None` if a running one has to end first.
     pub(crate) fn next_ns(&self, holder: &Holder) -> Option<u64> {
+        if self.is_full() || holder.is_idle() {
+            return None;
+        }
+        if let Some(next) = &self.held_up {
+            return self.can_begin(&next.visit).then_some(0);
+        }
         let is_idle = self.ordered.is_empty() && self.deferred.is_empty();
         let check_ns = (holder.unsettled().unchecked() > 0).then_some(self.check_ns);
         let others = self.again.map(|again| again.at_ns).into_iter().chain(check_ns);
         let passes = self.passes.iter().flat_map(|it| [it.urgent_ns, it.slow_ns]).flatten();
         let next_ns = others.chain(passes).fold(self.next_ns, u64::min);
-        (!self.is_busy && !holder.is_idle()).then_some(if is_idle { next_ns } else { 0 })
+        Some(if is_idle { next_ns } else { 0 })
     }
 
-    /// The visit to make now. `is_changing` says that a layout change is running, or that a node has yet to leave.
+    /// A visit to begin now. `is_changing` says that a layout change is running, or that a node has yet to leave.
     pub(crate) fn next(
         &mut self,
         now: Now,
@@ -137,13 +165,29 @@ impl Round {
         is_changing: bool,
         holder: &Holder,
     ) -> Option<Visit> {
-        if self.is_busy || holder.is_idle() {
+        if self.is_full() || holder.is_idle() {
             return None;
         }
+        let next =
+            self.held_up.take().or_else(|| self.choose(now, every_ms, is_changing, holder))?;
+        if !self.can_begin(&next.visit) {
+            self.held_up = Some(next);
+            return None;
+        }
+        self.running.insert(next.visit.upload, next);
+        Some(next.visit)
+    }
+
+    fn choose(
+        &mut self,
+        now: Now,
+        every_ms: u64,
+        is_changing: bool,
+        holder: &Holder,
+    ) -> Option<Scheduled> {
         let reconstructs = Some(Margin::Fragments(usize::MAX));
         let yields = std::mem::take(&mut self.yields) && !self.deferred.is_empty();
         let ordered = if yields { None } else { self.ordered.pop_front() };
-        self.is_requested = ordered.is_some();
         let visit = ordered
             .map(|upload| Visit { reconstructs, retries: true, ..Visit::survey(upload) })
             .or_else(|| self.next_unchecked(now, holder))
@@ -152,8 +196,7 @@ impl Round {
             .or_else(|| self.next_deferred(holder))
             .or_else(|| self.next_retry(now, every_ms, is_changing, holder))
             .or_else(|| self.next_of_slow_pass(now, every_ms, holder));
-        self.is_busy = visit.is_some();
-        visit
+        Some(Scheduled { visit: visit?, is_requested: ordered.is_some() })
     }
 
     fn next_unchecked(&mut self, now: Now, holder: &Holder) -> Option<Visit> {
@@ -162,7 +205,12 @@ impl Round {
         }
         let last = self.checked;
         self.checked = holder.unsettled().next_unchecked(last);
-        if self.checked.is_none() && last.is_some() && holder.unsettled().unchecked() > 0 {
+        // A running visit clears the mark, or else leaves it to the next pass.
+        while self.checked.is_some_and(|upload| self.running.contains_key(&upload)) {
+            self.checked = holder.unsettled().next_unchecked(self.checked);
+        }
+        let has_passed = last.is_some() || !self.running.is_empty();
+        if self.checked.is_none() && has_passed && holder.unsettled().unchecked() > 0 {
             self.check_ns = now.after_ms(limits::AGAIN_MS);
         }
         self.checked.map(Visit::survey)
@@ -277,13 +325,16 @@ impl Round {
 
     /// Defers work on an upload. The range never extends backwards, or parts that keep failing would starve later ones.
     pub(crate) fn defer(&mut self, upload: UploadName, margin: Margin) {
-        let (_, last) = self.deferred.entry(margin).or_insert((upload, upload));
+        // Visits end in any order, so a new range includes the earlier ones that still run.
+        let first = self.running.keys().next().map_or(upload, |lowest| upload.min(*lowest));
+        let (_, last) = self.deferred.entry(margin).or_insert((first, upload));
         *last = upload.max(*last);
-        self.yields |= self.is_requested && margin == Margin::Whole;
+        let is_requested = self.running.get(&upload).is_some_and(|it| it.is_requested);
+        self.yields |= is_requested && margin == Margin::Whole;
     }
 
-    pub(crate) fn finish_visit(&mut self) {
-        self.is_busy = false;
+    pub(crate) fn finish_visit(&mut self, upload: UploadName) {
+        self.running.remove(&upload);
     }
 
     /// Requests a visit. If the queue is full, the upload is left to a later round.
@@ -309,7 +360,7 @@ mod tests {
 
     use super::{Holder, Margin, Round, UploadName};
     use crate::bulk::inventory::Inventory;
-    use crate::limits::{HURRY_MS, ROUND_MS};
+    use crate::limits::{CONCURRENT_REPAIRS, CONCURRENT_VISITS, HURRY_MS, ROUND_MS, SLOW_PASS_MS};
 
     fn holder_of(names: Vec<FragmentName>) -> Holder {
         Holder::new(Inventory::new(NodeId(1), names, None), KeyHash(0), None)
@@ -329,7 +380,7 @@ mod tests {
                 true => reconstructed.push(number),
                 false => round.defer(visit.upload, margin),
             }
-            round.finish_visit();
+            round.finish_visit(visit.upload);
         }
         reconstructed
     }
@@ -342,6 +393,34 @@ mod tests {
     }
 
     #[test]
+    fn visits_run_side_by_side_and_may_end_in_any_order() {
+        let name = |upload| FragmentName {
+            key: KeyHash(0),
+            upload: Actor(upload),
+            part: PartId(0),
+            index: 0,
+        };
+        let holder = holder_of((0..CONCURRENT_VISITS as u64).map(name).collect());
+        let mut round = Round::with_passes(SLOW_PASS_MS, KeyHash(0));
+        let begin_all = |round: &mut Round| {
+            Vec::from_iter(std::iter::from_fn(|| {
+                round.next(Now::default(), ROUND_MS, false, &holder)
+            }))
+        };
+        let surveys = begin_all(&mut round);
+        assert_eq!((surveys.len(), round.next_ns(&holder)), (CONCURRENT_VISITS, None));
+        for survey in surveys[1..].iter().rev() {
+            round.defer(survey.upload, Margin::Fragments(1));
+            round.finish_visit(survey.upload);
+        }
+        assert_eq!(begin_all(&mut round), [], "the first upload is still being visited");
+        assert_eq!(round.next_ns(&holder), None);
+        round.finish_visit(surveys[0].upload);
+        let repaired = begin_all(&mut round).into_iter().map(|visit| visit.upload.upload.0);
+        assert!(repaired.eq(0..CONCURRENT_REPAIRS as u64));
+    }
+
+    #[test]
     fn repeated_requests_do_not_starve_migration() {
         let (key, upload) = (KeyHash(0), Actor(0));
         let name = FragmentName { key, upload, part: PartId(0), index: 0 };
@@ -351,7 +430,7 @@ mod tests {
             round.order(upload);
             let visit = round.next(Now::default(), ROUND_MS, false, &holder).unwrap();
             round.defer(upload, Margin::Whole);
-            round.finish_visit();
+            round.finish_visit(upload);
             visit.reconstructs == Some(Margin::Whole)
         });
         assert!(migrates);

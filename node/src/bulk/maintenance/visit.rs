@@ -208,7 +208,7 @@ impl VisitUpload {
     fn look_up(&mut self, turn: &mut Turn<'_>, thoroughly: bool) -> Progress {
         let Some(key) = self.key.clone() else { return Progress::Done };
         self.phase = Phase::LookingUp { thoroughly };
-        // Readiness waits for checks, so they are neither paced nor paused. A node makes one at a time.
+        // Readiness waits for checks, so they are neither paced nor paused. A node makes only a few at a time.
         let is_check = turn.holder.unsettled().is_unchecked(self.visit.upload);
         let work = (!is_check).then_some((TaskKind::Collections, 0));
         let upload = self.visit.upload.upload;

@@ -231,7 +231,7 @@ impl UploadLookup {
     fn begin(&mut self, turn: &mut Turn<'_>) -> Progress {
         if let Some((kind, bytes)) = self.query.work {
             if let Err(at_ns) = turn.begin_step(kind, None) {
-                // The caller runs one job at a time, so paused work must not block more urgent work.
+                // The caller runs only a few jobs at a time, so paused work must not block more urgent work.
                 let waited_ms = (turn.now.mono_ns - self.asked_ns) / NS_PER_MS;
                 if turn.scheduler.is_paused(kind) && waited_ms >= limits::UPLOAD_LOOKUP_MS.into() {
                     return self.postpone(turn);

@@ -14,7 +14,7 @@ use kvorum_protocol::message::{
 };
 use kvorum_protocol::version::{ConditionalWrite, Decision, HistoryEntry};
 use kvorum_protocol::{
-    Change, Clock, Context, Dot, RecordKey, Replaces, Versioning, limits as bounds,
+    Change, Clock, Context, Dot, RecordKey, Replaces, Version, Versioning, limits as bounds,
 };
 use kvorum_ring::NodeId;
 use kvorum_store::StoreEvent;
@@ -55,11 +55,18 @@ pub(crate) struct Consensus {
 impl Consensus {
     /// A get.
     pub(crate) fn new(place: Place, relay: Relay, deadline_ns: u64) -> Consensus {
+        let untried = place.coordinators().into();
+        let mut paxos = Paxos::new(place, deadline_ns);
+        paxos.needs_values = match relay.request.bare() {
+            Request::Get(get) | Request::GetStored(get) => !get.about_only,
+            Request::GetVersions(get) => get.revision.is_some(),
+            _ => true,
+        };
         Consensus {
             request: relay.request,
             is_forwarded: relay.hops > 0,
-            untried: place.coordinators().into(),
-            paxos: Paxos::new(place, deadline_ns),
+            untried,
+            paxos,
             asked: None,
             sent_stamp: NO_STAMP,
             is_in_doubt: false,
@@ -296,9 +303,9 @@ impl Consensus {
                         || keeps_old && it.1.large.is_some()
                         || Some(it.0) == value.map(|it| it.0)
                 });
-                large.map(resolve::value).collect()
+                large.map(|it| chosen.value(it)).collect()
             }
-            _ => value.map(resolve::value).into_iter().collect(),
+            _ => value.map(|it| chosen.value(it)).into_iter().collect(),
         };
         values.iter_mut().filter(|_| about_only).for_each(GetValue::leave_out);
         let done = GetDone {
@@ -333,10 +340,17 @@ impl Consensus {
     }
 }
 
+impl Chosen {
+    fn value(&self, version: &(Dot, Version)) -> GetValue {
+        let left_out = self.left_out.filter(|(dot, _)| *dot == version.0);
+        GetValue { left_out: left_out.map(|(_, bytes)| bytes.into()), ..resolve::value(version) }
+    }
+}
+
 fn history(chosen: &Chosen) -> impl Iterator<Item = KeyVersion> {
     chosen.set.iter().flat_map(|set| set.history()).map(
         |(version, HistoryEntry { is_null, is_marker, .. })| KeyVersion {
-            value: resolve::value(version),
+            value: chosen.value(version),
             is_null,
             is_marker,
             added_ms: version.1.operation.time_us() / 1_000,

@@ -7,7 +7,8 @@ use std::thread::{self, JoinHandle};
 
 use kvorum_protocol::PartId;
 use kvorum_store::{
-    Files, FragmentDone, FragmentError, FragmentJob, FragmentName, FragmentOptions, FragmentWorker,
+    Files, FragmentDirectory, FragmentDone, FragmentError, FragmentJob, FragmentName,
+    FragmentOptions, FragmentWorker,
 };
 use tokio::sync::mpsc;
 
@@ -30,14 +31,14 @@ pub(crate) struct Lanes {
 
 impl Lanes {
     pub(crate) fn start<F: Files>(
-        files: &Arc<F>,
+        directory: &Arc<FragmentDirectory<F>>,
         options: FragmentOptions,
         small: &SmallRequests,
         write_errors: &SyncSender<FragmentError>,
         reports: &mpsc::Sender<WorkerReport<Numbered<FragmentDone>>>,
     ) -> io::Result<Lanes> {
         let mut threads = Vec::new();
-        let worker = || FragmentWorker::new(Arc::clone(files), options);
+        let worker = || FragmentWorker::sharing(Arc::clone(directory), options);
         let (mut writers, mut readers) = (Vec::new(), Vec::new());
         for _ in 0..limits::FRAGMENT_WRITERS {
             let (mut worker, small, write_errors) = (worker(), small.clone(), write_errors.clone());
@@ -68,7 +69,7 @@ impl Lanes {
     pub(crate) fn dispatch(&mut self, number: u64, job: FragmentJob) {
         let part = match job {
             FragmentJob::Remove { names } => return self.remove(number, names),
-            FragmentJob::List { .. } => return self.lister.push((number, job)),
+            FragmentJob::List => return self.lister.push((number, job)),
             FragmentJob::Write { ref head, .. } => Some(head.part),
             FragmentJob::Seal { name, .. } => Some(name.part),
             _ => None,
@@ -135,9 +136,9 @@ fn read<F: Files>(worker: &mut FragmentWorker<F>, job: FragmentJob) -> FragmentD
     let done = worker.run(job);
     if let FragmentDone::Failed(FragmentError::Disk(error)) = &done {
         tracing::warn!(
-            file = %format_args!("log/fragments/{name}"),
+            file = %name,
             %error,
-            "cannot read a fragment; if the rest of the disk works, delete the file so that it is reconstructed"
+            "cannot read a fragment; if the rest of the disk works, delete the file from the directory of the fragments, so that it is reconstructed"
         );
     }
     done

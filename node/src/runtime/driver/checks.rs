@@ -10,6 +10,7 @@ use std::collections::BTreeMap;
 use kvorum_ring::NodeId;
 use kvorum_store::clock::NS_PER_MS;
 
+use crate::bulk::BulkInput;
 use crate::engine::Now;
 use crate::runtime::driver::Driver;
 
@@ -94,6 +95,11 @@ impl Driver {
         let Some(measured) = self.parts.disks.news() else { return };
         let free_bytes = measured.log.map(|log| log.free_bytes);
         self.parts.shard.note_free(self.parts.engine.time(now), free_bytes);
+        if measured.fault().is_some() {
+            self.parts.bulk.reply(BulkInput::DiskFault);
+        }
+        let large_values = self.parts.meters.fragments.get(measured.mean_fragment_bytes);
+        self.parts.shard.note_inventory_bytes(large_values.upkeep.inventory_bytes);
         let store = self.parts.shard.stats();
         self.parts.disks.log_change(now, &measured, &store);
         self.parts.memory.log_change(&store);

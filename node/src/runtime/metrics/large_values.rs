@@ -6,7 +6,7 @@ use kvorum_protocol::message::LargeValueStatus;
 use kvorum_store::Now;
 
 use super::{Exposition, Kind};
-use crate::bulk::Bulk;
+use crate::bulk::{Bulk, Upkeep};
 
 /// How long values must be below full redundancy before that is logged, in milliseconds. It hides the brief gap after a restart.
 const LOGGED_AFTER_MS: u64 = 5_000;
@@ -37,6 +37,7 @@ pub(crate) struct LargeValues {
     pub(crate) is_ready: bool,
     /// The number of fragments found corrupt or missing since startup.
     damaged: u64,
+    pub(crate) upkeep: Upkeep,
 }
 
 impl FragmentCounts {
@@ -45,6 +46,7 @@ impl FragmentCounts {
         let latest = LargeValues {
             status: bulk.status(),
             damaged: bulk.damaged_fragments(),
+            upkeep: bulk.upkeep(),
             has_fragments: bulk.has_its_fragments(),
             is_ready: bulk.is_ready(),
         };
@@ -97,6 +99,7 @@ impl FragmentCounts {
             has_fragments: false,
             is_ready: false,
             damaged: 0,
+            upkeep: Upkeep::default(),
         });
         if shared.losses_handled < shared.losses_reported {
             latest.is_ready = false;
@@ -114,6 +117,7 @@ impl FragmentCounts {
             has_fragments: true,
             is_ready: true,
             damaged: 0,
+            upkeep: Upkeep::default(),
         };
         FragmentCounts(Mutex::new(Shared { latest: Some(latest), ..Shared::default() }))
     }
@@ -132,6 +136,15 @@ impl LargeValues {
         let help =
             "Large values with too few fragments left to read them. Each is counted by one node.";
         gauge("kvorum_large_values_lost", help, lost.counted);
+        let help = "Large values that this node has not found in place since their last change.";
+        gauge("kvorum_large_values_unsettled", help, self.upkeep.unsettled);
+        let help = "Maintenance visits to large values.";
+        out.single(
+            "kvorum_large_value_visits_total",
+            Kind::Counter,
+            help,
+            self.upkeep.visits as f64,
+        );
         let help = "Fragments found damaged or missing, which need reconstruction.";
         out.single("kvorum_fragments_damaged_total", Kind::Counter, help, self.damaged as f64);
     }

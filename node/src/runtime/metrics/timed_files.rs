@@ -114,6 +114,10 @@ impl<F: File> File for TimedFile<F> {
         self.file.len()
     }
 
+    fn reserve(&self, len: u64) -> Result<bool, FileError> {
+        self.file.reserve(len)
+    }
+
     fn truncate(&self, len: u64) -> Result<(), FileError> {
         self.file.truncate(len)
     }

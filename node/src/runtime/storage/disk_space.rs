@@ -1,4 +1,4 @@
-//! Monitors the free space on the disks of the log, the index and the node's directory.
+//! Monitors the free space on the disks of the log, the index, the fragments and the node's directory.
 //!
 //! A separate thread measures every few seconds, because a hung disk would block the caller. The driver passes the results to the store,
 //! the log and the node's status.
@@ -19,7 +19,7 @@ use kvorum_store::{FragmentError, Now, ShardStats};
 use rustix::fs::{Access, access, statvfs};
 
 use crate::runtime::limits;
-use crate::runtime::storage::set_aside::FRAGMENTS;
+use crate::runtime::storage::set_aside::OWNER_FILE;
 
 const MIB: u64 = 1 << 20;
 
@@ -49,6 +49,7 @@ impl DiskSpace {
 pub(crate) struct Measured {
     pub(crate) log: Option<DiskSpace>,
     pub(crate) index: Option<DiskSpace>,
+    fragments: Option<DiskSpace>,
     /// The disk of the node's directory, which needs little space.
     directory: Option<DiskSpace>,
     /// The mean size of a fragment of a large value; 0 when there is none.
@@ -79,7 +80,7 @@ impl Measured {
     /// Combines the measurement with the store's state. A disk without room for a new segment is not full yet, because clients can still
     /// use some preallocated ones.
     pub(crate) fn room(&self, store: &ShardStats) -> DiskRoom {
-        let mut disks = [self.log, self.index].into_iter().flatten();
+        let mut disks = [self.log, self.index, self.fragments].into_iter().flatten();
         if store.refuses_clients || store.index_full {
             DiskRoom::Full
         } else if store.disk_full || disks.any(DiskSpace::is_low) || self.is_directory_low() {
@@ -99,10 +100,16 @@ impl Measured {
     pub(crate) fn free_bytes(&self, store: &ShardStats) -> u64 {
         let log_is_short = store.refuses_clients || self.log.is_some_and(DiskSpace::is_low);
         let index_is_short = store.index_full || self.index.is_some_and(DiskSpace::is_low);
-        let disk = match (log_is_short, index_is_short, self.is_directory_low()) {
-            (false, true, _) => self.index,
-            (false, false, true) => self.directory,
-            _ => self.log,
+        let disk = if log_is_short {
+            self.log
+        } else if index_is_short {
+            self.index
+        } else if self.fragments.is_some_and(DiskSpace::is_low) {
+            self.fragments
+        } else if self.is_directory_low() {
+            self.directory
+        } else {
+            self.log
         };
         disk.map_or(0, |disk| disk.free_bytes)
     }
@@ -110,8 +117,8 @@ impl Measured {
 
 /// The disks of one node.
 pub(crate) struct Disks {
-    /// Those of the log, the index and the node.
-    directories: [PathBuf; 3],
+    /// Those of the log, the index, the node and the fragments.
+    directories: [PathBuf; 4],
     latest: Arc<Mutex<(u64, Measured)>>,
     /// How many measurements the driver has seen.
     seen: u64,
@@ -123,12 +130,12 @@ pub(crate) struct Disks {
 }
 
 impl Disks {
-    /// Starts the thread, for the directories of the log, the index and the node. `probe` tests whether a fragment can be written.
+    /// Starts the thread, for the directories of the log, the index, the node and the fragments. `probe` tests whether a fragment can be written.
     ///
     /// # Errors
     /// If the thread cannot be spawned.
     pub(crate) fn start(
-        directories: [PathBuf; 3],
+        directories: [PathBuf; 4],
         probe: impl Fn() -> Result<(), FragmentError> + Send + 'static,
     ) -> io::Result<Disks> {
         let latest = Arc::<Mutex<(u64, Measured)>>::default();
@@ -166,7 +173,8 @@ impl Disks {
         }
         let mib = |disk: Option<DiskSpace>| disk.map_or(0, |disk| disk.free_bytes / MIB);
         let (log_free_mib, index_free_mib) = (mib(measured.log), mib(measured.index));
-        let [log, index, directory] =
+        let fragments_free_mib = mib(measured.fragments);
+        let [log, index, directory, fragments] =
             self.directories.each_ref().map(|directory| directory.display());
         match room {
             DiskRoom::Full => tracing::error!(
@@ -179,7 +187,7 @@ impl Disks {
                 "the disk of this node's directory is full: free some space, so that it can save changes of buckets, tokens and the layout"
             ),
             DiskRoom::Low => tracing::warn!(
-                %log, log_free_mib, %index, index_free_mib,
+                %log, log_free_mib, %index, index_free_mib, %fragments, fragments_free_mib,
                 "the disk is nearly full: add disk space or delete data before this node has to refuse writes"
             ),
             DiskRoom::Enough | DiskRoom::Unknown(_) => {
@@ -193,7 +201,7 @@ impl Disks {
         if std::mem::replace(&mut self.logged_fault, fault) == fault {
             return;
         }
-        let directory = self.directories[0].join(FRAGMENTS);
+        let [.., directory] = &self.directories;
         let (directory, error) =
             (directory.display(), measured.write_error.map(tracing::field::display));
         match fault {
@@ -211,22 +219,22 @@ fn locked(latest: &Mutex<(u64, Measured)>) -> MutexGuard<'_, (u64, Measured)> {
 }
 
 fn measure(
-    [log, index, directory]: &[PathBuf; 3],
+    [log, index, directory, fragments]: &[PathBuf; 4],
     probe: impl Fn() -> Result<(), FragmentError>,
     latest: &Mutex<(u64, Measured)>,
     write_errors: &Receiver<FragmentError>,
 ) {
-    let fragments = log.join(FRAGMENTS);
     let (mut reported, mut write_error) = (None, None);
     loop {
-        let is_suspect = write_error.is_some() || access(&fragments, Access::WRITE_OK).is_err();
+        let is_suspect = write_error.is_some() || access(fragments, Access::WRITE_OK).is_err();
         write_error = reported.or_else(|| is_suspect.then(&probe)?.err());
         let measured = Measured {
             log: DiskSpace::of(log),
             index: DiskSpace::of(index),
+            fragments: DiskSpace::of(fragments),
             directory: DiskSpace::of(directory),
-            mean_fragment_bytes: mean_file_bytes(&fragments),
-            lacks_inodes: [log, index, &fragments].into_iter().any(|path| lacks_inodes(path)),
+            mean_fragment_bytes: mean_file_bytes(fragments),
+            lacks_inodes: [log, index, fragments].into_iter().any(|path| lacks_inodes(path)),
             write_error,
         };
         let mut latest = locked(latest);
@@ -249,11 +257,18 @@ fn lacks_inodes(directory: &Path) -> bool {
     statvfs(directory).is_ok_and(|disk| disk.f_files > 0 && disk.f_favail < limits::INODES_NEEDED)
 }
 
-/// The mean size of the first files that a directory lists. Fragments are named by hashes, so these are a fair sample.
+/// The mean size of the first files that a directory and its subdirectories list. Fragments are named by hashes, so these are a fair sample.
 fn mean_file_bytes(directory: &Path) -> u64 {
-    let files = fs::read_dir(directory).into_iter().flatten().take(limits::FRAGMENTS_SAMPLED);
-    let sizes: Vec<u64> =
-        files.filter_map(|file| Some(file.ok()?.metadata().ok()?.len())).collect();
+    let entries = |directory: &Path| fs::read_dir(directory).into_iter().flatten().flatten();
+    let files = entries(directory).take(limits::FRAGMENTS_SAMPLED).flat_map(|entry| {
+        match entry.file_type().is_ok_and(|it| it.is_dir()) {
+            true => Vec::from_iter(entries(&entry.path()).take(limits::FRAGMENTS_SAMPLED)),
+            false => vec![entry],
+        }
+    });
+    let fragments = files.filter(|file| file.file_name() != OWNER_FILE);
+    let sample = fragments.take(limits::FRAGMENTS_SAMPLED);
+    let sizes = Vec::from_iter(sample.filter_map(|file| Some(file.metadata().ok()?.len())));
     sizes.iter().sum::<u64>().checked_div(sizes.len() as u64).unwrap_or(0)
 }
 
@@ -385,7 +400,7 @@ mod tests {
         assert!(space.total_bytes >= space.free_bytes && space.total_bytes > 0);
         assert_eq!(DiskSpace::of(&root.path().join("absent")), None);
         let path = root.path().to_owned();
-        let mut disks = Disks::start([path.clone(), path.clone(), path], || Ok(())).unwrap();
+        let mut disks = Disks::start(std::array::from_fn(|_| path.clone()), || Ok(())).unwrap();
         let measured = loop {
             if let Some(measured) = disks.news() {
                 break measured;

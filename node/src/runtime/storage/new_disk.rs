@@ -5,7 +5,7 @@
 
 use std::fs;
 use std::io;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use crate::runtime::error::RunError;
 use crate::runtime::storage::directory::{Directory, replace};
@@ -21,17 +21,16 @@ pub(crate) struct NewDiskMark {
 }
 
 impl NewDiskMark {
-    /// Reads the mark, and sets it if the directory `fragments` does not exist or the log has lost records.
+    /// Reads the mark, and sets it if the node has lost fragments or records.
     ///
     /// # Errors
     /// If the file cannot be written.
     pub(crate) fn open(
         directory: &Directory,
-        fragments: &Path,
-        has_lost_records: bool,
+        has_lost_data: bool,
     ) -> Result<NewDiskMark, RunError> {
         let path = directory.root().join(FILE);
-        if !path.exists() && (has_lost_records || !fragments.exists()) {
+        if !path.exists() && has_lost_data {
             replace(&path, TEXT).map_err(RunError::file(&path))?;
         }
         Ok(NewDiskMark { is_set: path.exists(), path })

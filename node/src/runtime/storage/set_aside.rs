@@ -19,7 +19,7 @@ use crate::runtime::limits;
 use crate::runtime::storage::directory::{replace, sync_directory};
 
 /// The file that says whose log it is.
-const OWNER_FILE: &str = "owner";
+pub(super) const OWNER_FILE: &str = "owner";
 
 /// Present if the directory is the root of a file system.
 const LOST_AND_FOUND: &str = "lost+found";
@@ -70,7 +70,7 @@ pub(crate) fn note_owner(log: &Path, config: &Config) -> Result<(), RunError> {
 }
 
 /// The log's directory with symbolic links resolved.
-fn place_of(log: &Path) -> PathBuf {
+pub(super) fn place_of(log: &Path) -> PathBuf {
     fs::canonicalize(log).unwrap_or_else(|_| log.to_owned())
 }
 

@@ -286,7 +286,9 @@ impl World {
         let files = fragments_of(&self.nodes[usize::from(number)].files);
         let offset = u64::from(place >> 8) % CORRUPTIBLE_BYTES;
         let mask = 1 << (place % 8);
-        if files.flip(&name.to_string(), offset, mask) {
+        let file = name.to_string();
+        let in_subdirectory = format!("{}/{file}", kvorum_store::fragments::subdirectory_of(&file));
+        if files.flip(&file, offset, mask) || files.flip(&in_subdirectory, offset, mask) {
             self.fragments.rot(number, fragment);
             self.check_survival();
             self.reached.mark(Rare::FragmentRotted);

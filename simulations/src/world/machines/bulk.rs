@@ -20,8 +20,8 @@ use kvorum_protocol::{Actor, PartId};
 use kvorum_ring::{ClassId, NodeId, PartitionId};
 use kvorum_store::sim_files::{self, SimFiles};
 use kvorum_store::{
-    FileError, FragmentDone, FragmentError, FragmentJob, FragmentName, FragmentOptions,
-    FragmentWorker, open_fragments,
+    FileError, FragmentDirectory, FragmentDone, FragmentError, FragmentJob, FragmentName,
+    FragmentOptions, FragmentWorker,
 };
 
 use crate::checkers::p29_readiness::{self, CheckRequests};
@@ -50,6 +50,7 @@ pub(crate) struct BulkProcess {
     pub(crate) machine: Bulk,
     /// The first worker writes, seals and removes; the second runs all other jobs.
     workers: [FragmentWorker<SimFiles>; 2],
+    directory: Arc<FragmentDirectory<SimFiles>>,
     /// The workers' pending jobs, by job number.
     jobs: BTreeMap<u64, FragmentJob>,
     /// When each worker will have done all its jobs.
@@ -158,6 +159,11 @@ pub(crate) fn fragments_of(files: &SimFiles) -> SimFiles {
     files.directory(DIRECTORY)
 }
 
+/// The disk job from which a machine's fragments go to subdirectories. A third of the plans with placements have none.
+fn split_job(plan: &Plan) -> Option<u64> {
+    (plan.placements && !plan.seed.is_multiple_of(3)).then_some(plan.seed / 3 % 64)
+}
+
 /// The number of the worker that runs a job. As in a real node, the writer removes files, because it may have them open.
 const fn worker_of(job: &FragmentJob) -> usize {
     match job {
@@ -243,7 +249,8 @@ impl World {
         let Some(large) = self.plan.large else { return Ok(None) };
         let node = &self.nodes[usize::from(number)];
         let files = Arc::new(fragments_of(&node.files));
-        let held = open_fragments(&*files)?;
+        let (directory, held) = FragmentDirectory::open(files)?;
+        let directory = Arc::new(directory);
         self.check_start(number, &held);
         let node = &self.nodes[usize::from(number)];
         let (seed, view) = (node.draw(Purpose::BulkSeed), self.view_of(number));
@@ -254,7 +261,7 @@ impl World {
             open_files: 2,
             ..FragmentOptions::default()
         };
-        let worker = || FragmentWorker::new(Arc::clone(&files), kept);
+        let worker = || FragmentWorker::sharing(Arc::clone(&directory), kept);
         Ok(Some(Box::new(BulkProcess {
             machine: Bulk::open(
                 node.id,
@@ -266,6 +273,7 @@ impl World {
             )
             .with_new_disk(self.fragments.has_new_disk(number)),
             workers: [worker(), worker()],
+            directory,
             jobs: BTreeMap::new(),
             free_ns: [0; 2],
             tick_ns: None,
@@ -629,7 +637,11 @@ impl World {
         let Some(bulk) = self.bulk(number) else { return };
         let Some(what) = bulk.jobs.remove(&job) else { return };
         self.note_fragment_job(number, &what);
+        let split_job = split_job(&self.plan);
         let Some(bulk) = self.bulk(number) else { return };
+        if split_job.is_some_and(|first| job >= first) {
+            bulk.directory.split();
+        }
         let done = bulk.workers[worker_of(&what)].run(what.clone());
         bulk.note_readability(&what, &done);
         if let FragmentDone::Sealed(sealed) = &done {

@@ -27,7 +27,7 @@
 
 use kvorum_protocol::message::{Features, OwnerCause, RequestError};
 use kvorum_protocol::version::{Agreement, Ballot, ConditionalWrite, Decision};
-use kvorum_protocol::{EncodedSet, VersionSet};
+use kvorum_protocol::{Dot, EncodedSet, SetHead, VersionSet};
 use kvorum_ring::NodeId;
 use kvorum_store::{Proposal, ReadError, StoreEvent, StoreRefusal, StoreRequest, StoreWrite};
 
@@ -58,8 +58,37 @@ pub(super) enum Ended {
 pub(super) struct Chosen {
     /// `None` if the key has no record.
     pub(super) set: Option<EncodedSet>,
+    /// As in [`SetHead`], if the get has read only the head.
+    pub(super) left_out: Option<(Dot, u32)>,
     pub(super) decision: Option<Decision>,
     pub(super) votes: usize,
+}
+
+/// The local record, as a get has read it.
+#[derive(Clone)]
+enum Own {
+    Absent,
+    Whole(EncodedSet),
+    Head(Box<SetHead>),
+}
+
+impl Own {
+    fn set(&self) -> Option<&EncodedSet> {
+        match self {
+            Own::Absent => None,
+            Own::Whole(set) => Some(set),
+            Own::Head(head) => Some(&head.set),
+        }
+    }
+
+    fn equals(&self, outcome: &FetchOutcome) -> bool {
+        match (self, outcome) {
+            (Own::Absent, FetchOutcome::Absent) => true,
+            (Own::Whole(set), FetchOutcome::Digest { digest }) => set.digest() == *digest,
+            (Own::Head(head), FetchOutcome::Digest { digest }) => head.digest == *digest,
+            _ => false,
+        }
+    }
 }
 
 #[derive(Clone)]
@@ -69,7 +98,7 @@ enum Phase {
     /// A get reads the local record.
     Reading,
     /// A get compares that record with the digests of a bare majority.
-    Comparing { own: Option<EncodedSet>, asked: Owners },
+    Comparing { own: Own, asked: Owners },
     /// A write waits for a majority to confirm the bucket's settings.
     Confirming,
     /// The local store takes a step.
@@ -88,6 +117,8 @@ pub(super) struct Paxos {
     pub(super) revision: u64,
     /// `None` for a get.
     pub(super) write: Option<ConditionalWrite>,
+    /// Whether a get needs the bytes of values, and not only their metadata.
+    pub(super) needs_values: bool,
     phase: Phase,
     /// Whether steps use a ballot of this node. Otherwise a get only replicates the newest record.
     proposes: bool,
@@ -117,6 +148,7 @@ impl Paxos {
             deadline_ns,
             revision: 0,
             write: None,
+            needs_values: true,
             phase: Phase::Idle,
             proposes: false,
             round: 0,
@@ -163,7 +195,11 @@ impl Paxos {
             return if may_be_lost && can_confirm() { self.confirm(turn) } else { self.step(turn) };
         }
         turn.wake_at(self.deadline_ns);
-        turn.store(StoreRequest::Read { token: turn.token, key: self.place.key.clone() });
+        let (token, key) = (turn.token, self.place.key.clone());
+        turn.store(match self.needs_values {
+            true => StoreRequest::Read { token, key },
+            false => StoreRequest::ReadHead { token, key },
+        });
         None
     }
 
@@ -350,7 +386,7 @@ impl Paxos {
 
     fn choose(&mut self, set: Option<EncodedSet>, decision: Option<Decision>) -> Option<Ended> {
         self.phase = Phase::Idle;
-        Some(Ended::Chosen(Chosen { set, decision, votes: self.votes.got() }))
+        Some(Ended::Chosen(Chosen { set, left_out: None, decision, votes: self.votes.got() }))
     }
 
     fn fail(&mut self) -> Option<Ended> {
@@ -388,8 +424,25 @@ impl Paxos {
 
 /// The fast path of a get. If anything differs or is late, a round with all owners follows.
 impl Paxos {
+    fn choose_own(&mut self, own: Own) -> Option<Ended> {
+        let (set, left_out) = match own {
+            Own::Absent => (None, None),
+            Own::Whole(set) => (Some(set), None),
+            Own::Head(head) => (Some(head.set), Some(head.left_out)),
+        };
+        self.phase = Phase::Idle;
+        Some(Ended::Chosen(Chosen { set, left_out, decision: None, votes: self.votes.got() }))
+    }
+
+    fn receive_own(&mut self, turn: &mut Turn<'_>, own: Own, synced: bool) -> Option<Ended> {
+        match synced && own.set().is_none_or(|own| is_readable(turn, own)) {
+            true => self.compare(turn, own),
+            false => self.step(turn),
+        }
+    }
+
     /// Asks as few peers as a majority needs for their digests, or all owners if the record is from other settings.
-    fn compare(&mut self, turn: &mut Turn<'_>, own: Option<EncodedSet>) -> Option<Ended> {
+    fn compare(&mut self, turn: &mut Turn<'_>, own: Own) -> Option<Ended> {
         let (me, epoch, mut asked) = (turn.me, &turn.view.epoch, Owners::new());
         self.votes.count(me);
         let mut peers = self.votes.awaited();
@@ -398,7 +451,7 @@ impl Paxos {
             .retain(|it| turn.prefers(*it) && (epoch.number == 0 || epoch.stores.contains_key(it)));
         // The same choice for all keys lets many requests share a packet.
         peers.sort_unstable_by(|left, right| right.cmp(left));
-        let needs_all = own.as_ref().is_some_and(|own| self.is_from_other_settings(turn, own));
+        let needs_all = own.set().is_some_and(|own| self.is_from_other_settings(turn, own));
         // A former owner may still hand over such a write.
         if needs_all
             && epoch.former().is_some()
@@ -414,7 +467,7 @@ impl Paxos {
             asked.push(peer);
         }
         if asked.is_empty() {
-            return self.choose(own, None);
+            return self.choose_own(own);
         }
         let deadline_ms = remaining_ms(turn.now, self.deadline_ns);
         for node in &asked {
@@ -435,18 +488,13 @@ impl Paxos {
         counts: bool,
     ) -> Option<Ended> {
         let Phase::Comparing { own, asked } = &mut self.phase else { return None };
-        let is_equal = match (outcome, &own) {
-            (FetchOutcome::Digest { digest }, Some(own)) => own.digest() == *digest,
-            (FetchOutcome::Absent, None) => true,
-            _ => false,
-        };
-        if !(is_equal && counts) {
+        if !(counts && own.equals(outcome)) {
             return self.step(turn);
         }
         asked.retain(|it| *it != node);
         self.votes.count(node);
-        let own = asked.is_empty().then(|| own.take())?;
-        self.choose(own, None)
+        let own = asked.is_empty().then(|| std::mem::replace(own, Own::Absent))?;
+        self.choose_own(own)
     }
 }
 
@@ -458,10 +506,11 @@ impl Paxos {
             (
                 Phase::Reading,
                 StoreEvent::Read { result: Ok(own), synced, rebuilding: false, .. },
-            ) => match synced && own.as_ref().is_none_or(|own| is_readable(turn, own)) {
-                true => self.compare(turn, own),
-                false => self.step(turn),
-            },
+            ) => self.receive_own(turn, own.map_or(Own::Absent, Own::Whole), synced),
+            (Phase::Reading, StoreEvent::Head { head, rebuilding: false, .. }) => {
+                self.receive_own(turn, Own::Head(head), true)
+            }
+            (Phase::Reading, StoreEvent::Head { .. }) => self.abstain(turn, false),
             (Phase::Reading, StoreEvent::Read { result, .. }) => {
                 self.abstain(turn, matches!(result, Err(ReadError::Damaged)))
             }

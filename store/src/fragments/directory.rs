@@ -1,0 +1,259 @@
+//! Where fragment files are: in the top directory, or in one of 4,096 subdirectories by key hash.
+//!
+//! File systems limit the size of a directory. But earlier releases see only the top one, so it is used until the caller
+//! [splits](FragmentDirectory::split) it. Files move only from there to their subdirectory. Every lookup tries both in the same order, so it
+//! cannot miss a file that is being moved.
+//!
+//! Each directory's [stamp](Files::stamp) is followed through this node's own changes. So a directory is listed again only after another
+//! process has changed it.
+
+use std::collections::BTreeMap;
+use std::ops::RangeInclusive;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
+
+use kvorum_ring::KeyHash;
+
+use super::{FragmentError, FragmentListing, FragmentName, FragmentOptions, open_fragments};
+use crate::files::{FileError, FileErrorKind, Files};
+
+/// A subdirectory is named by this many hexadecimal digits, with which the names of its files begin.
+const DIGITS: usize = 3;
+
+/// The subdirectory for a fragment's file.
+pub fn subdirectory_of(file: &str) -> &str {
+    &file[..DIGITS]
+}
+
+/// The key hashes of a subdirectory; `None` if the name is not that of one.
+fn keys_of(subdirectory: &str) -> Option<RangeInclusive<KeyHash>> {
+    let prefix = u128::from_str_radix(subdirectory, 16).ok()?;
+    if format!("{prefix:0DIGITS$x}") != subdirectory || subdirectory.len() != DIGITS {
+        return None;
+    }
+    let prefix_bits = 4 * DIGITS as u32;
+    let first = prefix << (u128::BITS - prefix_bits);
+    Some(KeyHash(first)..=KeyHash(first | u128::MAX >> prefix_bits))
+}
+
+/// The top directory, or a subdirectory.
+pub(super) struct Place<F> {
+    pub(super) files: Arc<F>,
+    /// The stamp that it has unless another process has changed it since its last listing. `None` if it must be listed.
+    stamp: Mutex<Option<u64>>,
+}
+
+impl<F: Files> Place<F> {
+    fn new(files: Arc<F>) -> Arc<Place<F>> {
+        Arc::new(Place { files, stamp: Mutex::new(None) })
+    }
+
+    fn stamp(&self) -> MutexGuard<'_, Option<u64>> {
+        self.stamp.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Adds or removes names.
+    pub(super) fn change<T>(&self, change: impl FnOnce(&F) -> T) -> T {
+        let mut stamp = self.stamp();
+        let was_current = stamp.is_some() && *stamp == self.files.stamp();
+        let result = change(&self.files);
+        *stamp = if was_current { self.files.stamp() } else { None };
+        result
+    }
+
+    /// Removes a file, which may be gone already.
+    fn remove(&self, file: &str) -> Result<(), FileError> {
+        self.change(|files| remove(files, file))
+    }
+
+    fn has_changed(&self) -> bool {
+        let stamp = self.stamp();
+        stamp.is_none() || *stamp != self.files.stamp()
+    }
+
+    fn list(&self) -> Result<Vec<String>, FileError> {
+        // The stamp is taken first, so that a change during the listing causes another one.
+        *self.stamp() = self.files.stamp();
+        self.files.list().inspect_err(|_| *self.stamp() = None)
+    }
+
+    /// Lists the sealed fragments, and removes what an earlier run has left unfinished.
+    fn open(&self) -> Result<Vec<FragmentName>, FileError> {
+        // No other thread uses the directory yet.
+        *self.stamp() = self.files.stamp();
+        self.change(open_fragments)
+    }
+}
+
+/// Removes a file, which may be gone already.
+pub(super) fn remove<F: Files>(files: &F, file: &str) -> Result<(), FileError> {
+    match files.remove(file) {
+        Err(error) if !error.is_not_found() => Err(error),
+        _ => Ok(()),
+    }
+}
+
+/// The directories of a node's fragments. All its workers share it.
+pub struct FragmentDirectory<F> {
+    pub(super) top: Arc<Place<F>>,
+    /// By name. Each is durable.
+    subdirectories: RwLock<BTreeMap<String, Arc<Place<F>>>>,
+    is_split: AtomicBool,
+}
+
+impl<F: Files> FragmentDirectory<F> {
+    /// Knows no subdirectory, and does no I/O.
+    pub(super) fn flat(files: Arc<F>) -> FragmentDirectory<F> {
+        FragmentDirectory {
+            top: Place::new(files),
+            subdirectories: RwLock::default(),
+            is_split: AtomicBool::new(false),
+        }
+    }
+
+    /// Removes the unsealed fragments, and returns the sealed ones in ascending order. A directory that has subdirectories is split.
+    ///
+    /// # Errors
+    /// The I/O error. Nothing that was sealed is lost, and it can be called again.
+    pub fn open(files: Arc<F>) -> Result<(FragmentDirectory<F>, Vec<FragmentName>), FileError> {
+        let top = Place::new(files);
+        let mut sealed = top.open()?;
+        let mut subdirectories = BTreeMap::new();
+        for name in top.files.subdirectories()? {
+            let Some(keys) = keys_of(&name) else { continue };
+            let place = Place::new(Arc::new(top.files.subdirectory(&name)?));
+            sealed.extend(place.open()?.into_iter().filter(|it| keys.contains(&it.key)));
+            subdirectories.insert(name, place);
+        }
+        sealed.sort_unstable();
+        // An interrupted move leaves a file in both places.
+        sealed.dedup();
+        let is_split = AtomicBool::new(!subdirectories.is_empty());
+        let subdirectories = RwLock::new(subdirectories);
+        Ok((FragmentDirectory { top, subdirectories, is_split }, sealed))
+    }
+
+    /// Puts new files into subdirectories from now on. An older file moves there when it is next [described](super::FragmentJob::Describe).
+    pub fn split(&self) {
+        self.is_split.store(true, Ordering::Relaxed);
+    }
+
+    /// Whether new files go to subdirectories.
+    pub fn is_split(&self) -> bool {
+        self.is_split.load(Ordering::Relaxed)
+    }
+
+    /// Runs [`probe_fragments`](super::probe_fragments), without causing a listing.
+    ///
+    /// # Errors
+    /// The error that a fragment would get.
+    pub fn probe(&self, options: FragmentOptions) -> Result<(), FragmentError> {
+        self.top.change(|files| super::probe_fragments(files, options))
+    }
+
+    fn subdirectory(&self, file: &str) -> Option<Arc<Place<F>>> {
+        let subdirectories = self.subdirectories.read().unwrap_or_else(PoisonError::into_inner);
+        subdirectories.get(subdirectory_of(file)).cloned()
+    }
+
+    /// Creates the subdirectory for a file, unless it exists.
+    fn make_subdirectory(&self, file: &str) -> Result<Arc<Place<F>>, FileError> {
+        let name = subdirectory_of(file);
+        let files = self.top.change(|top| top.subdirectory(name))?;
+        self.top.files.sync_dir()?;
+        let mut known = self.subdirectories.write().unwrap_or_else(PoisonError::into_inner);
+        let place = known.entry(name.to_owned()).or_insert_with(|| {
+            // No fragment is there yet, so it needs no listing.
+            let stamp = Mutex::new(files.stamp());
+            Arc::new(Place { files: Arc::new(files), stamp })
+        });
+        Ok(Arc::clone(place))
+    }
+
+    /// The directories that may have a file. The subdirectory is looked up late, because a move may create it.
+    pub(super) fn places(&self, file: &str) -> impl Iterator<Item = Arc<Place<F>>> {
+        let subdirectory = std::iter::once_with(move || self.subdirectory(file)).flatten();
+        std::iter::once(Arc::clone(&self.top)).chain(subdirectory)
+    }
+
+    /// Runs an operation on an existing file, in the first directory that has it.
+    pub(super) fn find<T>(
+        &self,
+        file: &str,
+        operation: impl Fn(&Arc<Place<F>>) -> Result<T, FileError>,
+    ) -> Result<T, FileError> {
+        match operation(&self.top) {
+            Err(error) if error.is_not_found() => match self.subdirectory(file) {
+                Some(subdirectory) => operation(&subdirectory),
+                None => Err(error),
+            },
+            result => result,
+        }
+    }
+
+    /// Creates a file, and returns it with its directory.
+    pub(super) fn create(&self, file: &str) -> Result<(F::File, Arc<Place<F>>), FileError> {
+        let create = |place: Arc<Place<F>>| Ok((place.change(|it| it.create(file))?, place));
+        if !self.is_split() {
+            return create(Arc::clone(&self.top));
+        }
+        match self.subdirectory(file).map(create) {
+            None => create(self.make_subdirectory(file)?),
+            // Another process has removed the subdirectory.
+            Some(Err(error)) if FileError::is_not_found(&error) => {
+                create(self.make_subdirectory(file)?)
+            }
+            Some(created) => created,
+        }
+    }
+
+    /// Removes a file wherever it is. Continues after a failure, and returns the first error.
+    pub(super) fn remove(&self, file: &str) -> Result<(), FileError> {
+        let mut removed = Ok(());
+        for place in self.places(file) {
+            removed = removed.and(place.remove(file));
+        }
+        removed
+    }
+
+    /// Moves a sealed fragment from the top directory to its subdirectory. Its old name is removed only when the new one is durable.
+    pub(super) fn move_down(&self, name: &FragmentName) -> Result<(), FileError> {
+        let file = name.to_string();
+        if !self.is_split() || self.top.files.open_to_read(&file).is_err() {
+            return Ok(());
+        }
+        let subdirectory = match self.subdirectory(&file) {
+            Some(subdirectory) => subdirectory,
+            None => self.make_subdirectory(&file)?,
+        };
+        let path = format!("{}/{file}", subdirectory_of(&file));
+        match subdirectory.change(|_| self.top.files.link(&file, &path)) {
+            Err(error) if error.kind != FileErrorKind::AlreadyExists => return Err(error),
+            _ => {}
+        }
+        subdirectory.files.sync_dir()?;
+        self.top.remove(&file)
+    }
+
+    /// Lists the fragments of the keys whose directories another process has changed. A directory that cannot be read has none.
+    pub(super) fn list_changed(&self) -> FragmentListing {
+        let all = self.subdirectories.read().unwrap_or_else(PoisonError::into_inner).clone();
+        let has_top_changed = self.top.has_changed();
+        let changed = all.iter().filter(|(_, place)| has_top_changed || place.has_changed());
+        let (subdirectories, places): (Vec<&String>, Vec<&Arc<Place<F>>>) = changed.unzip();
+        let keys = match has_top_changed {
+            true => vec![KeyHash(0)..=KeyHash(u128::MAX)],
+            false => Vec::from_iter(subdirectories.iter().filter_map(|name| keys_of(name))),
+        };
+        if keys.is_empty() {
+            return FragmentListing::default();
+        }
+        // Listing the top directory must not renew its stamp, unless all keys are covered.
+        let in_top = if has_top_changed { self.top.list() } else { self.top.files.list() };
+        let lists = std::iter::once(in_top).chain(places.into_iter().map(|place| place.list()));
+        let files = lists.flat_map(Result::unwrap_or_default);
+        let mut names = Vec::from_iter(files.filter_map(|file| FragmentName::parse(&file)));
+        names.sort_unstable();
+        FragmentListing { keys, names }
+    }
+}

@@ -1,0 +1,78 @@
+//! Where fragments are stored, and from which size.
+
+use std::fs;
+use std::path::Path;
+
+use super::large;
+use crate::consensus;
+use crate::site::Site;
+
+fn count_files(directory: &Path) -> usize {
+    let names = fs::read_dir(directory).into_iter().flatten().flatten();
+    names.filter(|entry| entry.file_name() != "owner").count()
+}
+
+fn set_fragments_path(site: &Site, path: &str) {
+    let file = site.directory("n1/kvorum.toml");
+    let settings = fs::read_to_string(&file).expect("read");
+    let lines = settings.lines().map(|line| match line.contains("fragments = ") {
+        true => format!("fragments = \"{path}\"\n"),
+        false => format!("{line}\n"),
+    });
+    fs::write(file, String::from_iter(lines)).expect("written");
+}
+
+/// The error of a start that is refused.
+fn refused_start(site: &Site) -> String {
+    let directory = site.directory("n1").display().to_string();
+    let run = site.kv(&["node", "start", &directory]);
+    assert_ne!(run.code, Some(0));
+    run.stderr
+}
+
+#[test]
+fn fragments_move_to_their_own_directory_as_the_manual_says() {
+    let mut site = Site::start(1);
+    fs::write(site.home().join("film"), large(2)).expect("written");
+    site.kv(&["put", "film", "--file", "film"]).expect(0);
+    site.stop("n1");
+
+    set_fragments_path(&site, "index/fragments");
+    assert!(refused_start(&site).contains("must not be in the directory"));
+    set_fragments_path(&site, "../disk");
+    assert!(refused_start(&site).contains("still has files"));
+    let (old, new) = (site.directory("n1/log/fragments"), site.directory("disk"));
+    fs::rename(&old, &new).expect("moved");
+    let foreign = format!("{} of another\n", site.id("n1"));
+    fs::write(new.join("owner"), foreign).expect("written");
+    assert!(refused_start(&site).contains("of cluster another"));
+    fs::remove_file(new.join("owner")).expect("removed");
+
+    site.start_node("n1");
+    site.is_healthy();
+    let before = count_files(&new);
+    site.kv(&["put", "sequel", "--file", "film"]).expect(0);
+    assert_eq!((count_files(&old), count_files(&new)), (0, 2 * before));
+    site.kv(&["get", "film", "--file", "copy"]).expect(0);
+    assert!(fs::read(site.home().join("copy")).expect("read") == large(2));
+}
+
+#[test]
+fn a_bucket_can_erasure_code_smaller_values() {
+    let site = consensus::site(3);
+    let fragments = site.directory("n1/log/fragments");
+    let put = |bytes: usize| {
+        fs::write(site.home().join("photo"), &large(1)[..bytes]).expect("written");
+        site.kv(&["put", "photo", "--file", "photo", "--bucket", "locks"]).expect(0);
+        site.kv(&["get", "photo", "--file", "copy", "--bucket", "locks"]).expect(0);
+        assert!(fs::read(site.home().join("copy")).expect("read") == large(1)[..bytes]);
+        count_files(&fragments)
+    };
+    assert_eq!(put(1 << 20), 0);
+    site.kv(&["bucket", "set", "locks", "--erasure-code-over", "64KiB"]).expect(2);
+    site.kv(&["bucket", "set", "default", "--erasure-code-over", "256KiB"]).expect(2);
+    site.patiently(&["bucket", "set", "locks", "--erasure-code-over", "256KiB"]);
+    let changed = site.patiently(&["bucket", "set", "locks", "--ttl", "1h", "--json"]);
+    assert_eq!(changed.json()["erasure_code_over_bytes"], 256 << 10);
+    assert_eq!((put(256 << 10), put((256 << 10) + 1)), (0, 2));
+}
