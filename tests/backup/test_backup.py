@@ -142,6 +142,11 @@ def test_the_advice_for_a_cluster_that_was_restored_from_an_older_backup_works(c
     assert new.kv("get", "order") == b"paid"
 
 
+def oldest_revision(site, bucket):
+    [key] = site.doc("versions", "ls", "-b", bucket)["keys"]
+    return min(it["revision"] for it in key["versions"])
+
+
 def test_a_restore_keeps_the_order_around_a_version_that_the_backup_has_left_out(cluster):
     site = cluster(1)
     site.kv("bucket", "create", "docs", "--rule", "consensus", "--versioning", "enabled")
@@ -152,8 +157,7 @@ def test_a_restore_keeps_the_order_around_a_version_that_the_backup_has_left_out
     site.kv("restore", "good", "-b", "docs", "--into", "copy")
     lose()
     site.kv("backup", "create", "later", exits=7)
-    oldest = min(it["revision"] for it in site.doc("versions", "ls", "-b", "copy")["keys"][0]["versions"])
-    site.kv("versions", "delete", "report", "-b", "copy", "--revision", oldest)
+    site.kv("versions", "delete", "report", "-b", "copy", "--revision", oldest_revision(site, "copy"))
     for _ in range(2):
         site.kv("restore", "later", "-b", "docs", "--into", "copy", "--existing", "replace", exits=7)
         assert site.history("report", "copy") == [b"one", two, b"three"]
@@ -451,6 +455,46 @@ def test_a_restore_that_keeps_spares_a_lost_version_that_the_backup_has_left_out
     before = site.doc("versions", "ls", "film", "-b", "films")
     site.kv("restore", "repo", "--existing", "keep", exits=7)
     assert site.doc("versions", "ls", "film", "-b", "films") == before
+
+
+def test_a_restore_puts_no_older_version_above_one_that_the_backup_has_left_out(cluster):
+    site = cluster(1)
+    site.kv("bucket", "create", "films", "--rule", "consensus", "--versioning", "enabled")
+    site.kv("put", "film", "draft", "-b", "films")
+    film, _, lose = site.put_losable("film", "-b", "films")
+    site.kv("backup", "create", "good")
+    site.kv("restore", "good", "-b", "films", "--into", "copy")
+    lose()
+    site.kv("backup", "create", "later", exits=7)
+    site.kv("versions", "delete", "film", "-b", "copy", "--revision", oldest_revision(site, "copy"))
+    for existing in "keep", "replace":
+        site.kv("restore", "later", "-b", "films", "--into", "copy", "--existing", existing, exits=7)
+        assert site.kv("get", "film", "-b", "copy") == film
+    assert site.history("film", "copy") == [b"draft", film]
+
+
+@pytest.mark.parametrize("are_new", [False, True])
+def test_short_lived_keys_do_not_hide_an_emptied_cluster(cluster, are_new):
+    site = cluster(1)
+    site.load("default", range(100, 130))
+    for step in ["backup", "sessions"] if are_new else ["sessions", "backup"]:
+        if step == "backup":
+            site.kv("backup", "create", "repo")
+        else:
+            for number in range(6):
+                site.kv("put", f"session/{number}", "x", "--ttl", "5m")
+    site.kv("delete", "--prefix", "1", "--yes")
+    site.kv("backup", "create", "repo", exits=5)
+
+
+def test_a_rewritten_key_with_a_long_ttl_is_no_lock(cluster):
+    site = cluster(1)
+    site.kv("bucket", "set", "default", "--ttl", "90d")
+    site.load("default", [*range(100, 130), 200])
+    site.kv("backup", "create", "repo")
+    site.kv("delete", "--prefix", "1", "--yes")
+    site.kv("put", "200", "updated")
+    site.kv("backup", "create", "repo")
 
 
 def test_restored_keys_with_a_ttl_count_as_present(cluster):

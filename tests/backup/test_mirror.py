@@ -862,7 +862,7 @@ def test_a_source_with_only_delete_markers_counts_as_emptied(cluster):
     east.kv("delete", "--prefix", "doc/", "--yes", "-b", "docs")
     east.kv("put", "doc/1", "written again", "-b", "docs")
     assert b"19 of the 19 keys" in east.run(KV, *mirror, exits=5).stderr
-    assert len(west.values("-b", "docs")) == 20
+    assert len(west.values("-b", "docs")) == 19
     east.kv(*mirror, "--overwrite")
     assert list(west.values("-b", "docs")) == ["doc/1"]
 

@@ -343,8 +343,11 @@ async fn set(options: &SettingsArguments, output: Output) -> Outcome<ExitCode> {
         && options.w.is_none()
         && options.ttl.is_none()
         && options.versioning.is_none()
+        && options.erasure_code_over.is_none()
     {
-        return Err(Failure::usage("nothing to change: give -r, -w, --ttl or --versioning"));
+        return Err(Failure::usage(
+            "nothing to change: give -r, -w, --ttl, --versioning or --erasure-code-over",
+        ));
     }
     let client = connect(&options.connection, output).await?;
     let doing = format!("change bucket {}", options.name);

@@ -199,6 +199,17 @@ pub enum RunError {
         /// The configured directory.
         path: PathBuf,
     },
+    /// The separate directory of the fragments was used with another log. No fragment was changed.
+    #[error(
+        "the fragments in {path} were stored with another log than the one in {log}: check that its disk is mounted, and paths.log. If \
+         that log is lost and the other nodes have theirs, remove {path}/owner", path = path.display(), log = log.display()
+    )]
+    FragmentsOfOtherLog {
+        /// The directory of the fragments.
+        path: PathBuf,
+        /// The log's directory.
+        log: PathBuf,
+    },
     /// The log is unreadable, and too many logs have already been set aside. Nothing was changed.
     #[error(
         "{path} cannot be read, and {count} unreadable logs have already been set aside next to it: check the disk, then move them \

@@ -130,7 +130,6 @@ struct Ready {
 async fn work(directory: &mut Directory, config: &Config, ready: Ready) -> Result<(), RunError> {
     let Ready { clock, renewal, security, ports, known, stop } = ready;
     let syncs = Arc::new(SyncTimes::default());
-    FragmentsPath::of(directory.root(), config).check(config)?;
     let (shard, store_workers) = open_store(directory, config, &known.context_keys, &syncs)?;
     let starts = directory.note_start()?;
     let last_loss = LastLoss::open(directory, &shard);
@@ -299,6 +298,8 @@ fn open_store(
         check_writable(path)?;
     }
     set_aside::check_owner(&log, config)?;
+    let fragments_path = FragmentsPath::of(directory.root(), config);
+    fragments_path.check(config)?;
     let opened = match open_log(directory, config, (leaf_key, syncs), false) {
         Err(OpenError::Unreadable { segments }) => {
             let aside = set_aside::set_aside(&log, "unreadable")?;
@@ -313,6 +314,7 @@ fn open_store(
     };
     set_aside::note_owner(&log, config)?;
     let Opened { shard, committer, reader, indexer, compactor, report } = opened;
+    fragments_path.check_log(shard.store_id())?;
     tracing::info!(?report, "store open");
     Ok((shard, StoreWorkers { committer, reader, indexer, compactor }))
 }
@@ -401,7 +403,7 @@ fn start_bulk(
     check_writable(&place.path)?;
     let new_disk = NewDiskMark::open(directory, shard.is_rebuilding() || place.is_new())?;
     let files = FaultInjected(DiskFiles::new(&place.path).map_err(OpenError::from)?);
-    place.claim(config)?;
+    place.claim(config, shard.store_id())?;
     let (fragments, held) = FragmentDirectory::open(Arc::new(files)).map_err(OpenError::from)?;
     let fragments = Arc::new(fragments);
     tracing::info!(fragments = held.len(), "opened the fragments of large values");

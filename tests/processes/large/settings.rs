@@ -48,6 +48,18 @@ fn fragments_move_to_their_own_directory_as_the_manual_says() {
     assert!(refused_start(&site).contains("of cluster another"));
     fs::remove_file(new.join("owner")).expect("removed");
 
+    fs::create_dir_all(old.join("0a1")).expect("created");
+    site.start_node("n1");
+    site.stop("n1");
+    let (log, unmounted) = (site.directory("n1/log"), site.directory("unmounted"));
+    fs::rename(&log, &unmounted).expect("moved");
+    for _ in 0..2 {
+        assert!(refused_start(&site).contains("with another log"));
+    }
+    fs::remove_dir_all(&log).expect("removed");
+    fs::rename(&unmounted, &log).expect("moved");
+    fs::remove_dir(old.join("0a1")).expect("removed");
+
     site.start_node("n1");
     site.is_healthy();
     let before = count_files(&new);

@@ -508,6 +508,7 @@ impl Backup {
     }
 
     async fn save(&mut self, bucket: Bucket, range: KeyRange) -> Outcome<SavedBucket> {
+        let client = range.client.clone();
         let mut before = self.chain.cursor(&bucket.name, &range.prefix);
         let previous = self.chain.cursor(&bucket.name, &range.prefix);
         let earlier_bucket =
@@ -539,11 +540,11 @@ impl Backup {
                 break;
             }
             for read in reads.begin(batch.weight(), source.clone().read(batch.items)).await {
-                self.add(&mut draft, read?).await?;
+                self.add(&mut draft, read?, client.time_ms()).await?;
             }
         }
         while let Some(read) = reads.next().await {
-            self.add(&mut draft, read?).await?;
+            self.add(&mut draft, read?, client.time_ms()).await?;
         }
         self.end_chunk(&mut draft).await?;
         let mut parts = Vec::new();
@@ -557,7 +558,7 @@ impl Backup {
         Ok(draft.saved)
     }
 
-    async fn add(&mut self, draft: &mut Draft, reads: Vec<Read>) -> Outcome<()> {
+    async fn add(&mut self, draft: &mut Draft, reads: Vec<Read>, now_ms: u64) -> Outcome<()> {
         for (key, before, stored) in reads {
             let (digest, entry) = match stored {
                 Ok(Stored { state, lost }) => {
@@ -575,7 +576,7 @@ impl Backup {
             };
             if digest != ABSENT {
                 self.counts.keys += 1;
-                self.survivors.add_read(&entry, digest, before);
+                self.survivors.add_read(&entry, digest, before, now_ms);
             }
             self.progress.advance();
             let saved = if self.is_full { ABSENT } else { before };

@@ -23,6 +23,9 @@ use crate::terminal::exit_code::ExitCode;
 use crate::terminal::failure::{Failure, Outcome};
 use crate::terminal::output::{Output, units};
 
+/// A key that is rewritten with a shorter time to live than this may be a lock.
+const LEASE_MS: u64 = 24 * 3_600_000;
+
 /// How the keys of a new backup relate to those of the previous one.
 #[derive(Clone, Copy, Default)]
 pub(super) struct Survivors {
@@ -32,6 +35,8 @@ pub(super) struct Survivors {
     unchanged_marker_keys: u64,
     /// The other keys that the previous backup has too.
     surviving_keys: u64,
+    /// The new and changed keys that expire soon.
+    expiring_keys: u64,
 }
 
 impl Survivors {
@@ -46,10 +51,18 @@ impl Survivors {
     }
 
     /// Counts a key that was read, and exists. `before` is its digest in the previous backup.
-    pub(super) fn add_read(&mut self, entry: &KeyVersions, digest: u128, before: u128) {
+    pub(super) fn add_read(
+        &mut self,
+        entry: &KeyVersions,
+        digest: u128,
+        before: u128,
+        now_ms: u64,
+    ) {
         if !has_value(&entry.versions) {
             self.marker_keys += 1;
             self.unchanged_marker_keys += u64::from(digest == before);
+        } else if expires_soon(&entry.versions, now_ms) {
+            self.expiring_keys += u64::from(digest != before);
         } else if before != ABSENT {
             self.surviving_keys += 1;
         }
@@ -122,21 +135,24 @@ impl LossCheck<'_> {
         if Planted::EmptiedClusterBackedUp.is_armed() {
             return Ok(());
         }
-        let Survivors { marker_keys, unchanged_marker_keys, surviving_keys } = self.survivors;
+        let Survivors { marker_keys, unchanged_marker_keys, surviving_keys, expiring_keys } =
+            self.survivors;
         // The exact count reads the whole previous backup, so it is made only where it can decide.
         let estimated = previous.counts.keys.saturating_sub(unchanged_marker_keys);
         if surviving_keys * 2 >= estimated && !may_be_lost {
             return Ok(());
         }
-        let PreviousValues { lasting: before, surviving, renewed, deleted } =
+        let PreviousValues { lasting: before, surviving, corrupt, renewed, deleted, expiring } =
             self.count_values(previous).await?;
+        let lasting_keys = self.keys.saturating_sub(marker_keys + expiring_keys + expiring);
+        // Keys that were restored after this backup had passed them are not in it.
+        let surviving = surviving.min(self.keys) + corrupt;
         // `keep` adds no versions beneath a delete marker that the cluster has.
         let has_deleted_keys = deleted > 0 && marker_keys > unchanged_marker_keys;
         let (number, missing) = (previous.number, before - surviving);
         // A queue replaces all its keys too, but has about as many new ones.
-        let is_emptied = surviving == renewed
-            && before >= GUARDED_DELETES as u64
-            && (self.keys - marker_keys) * 10 <= before;
+        let is_emptied =
+            surviving <= renewed && before >= GUARDED_DELETES as u64 && lasting_keys * 10 <= before;
         let mut what = format!(
             "the cluster lacks {} of the {} in backup {number}",
             units::count(missing),
@@ -173,6 +189,7 @@ impl LossCheck<'_> {
             };
             let mut cursor = self.chain.cursor(&bucket.name, &range.prefix);
             let mut keys = Vec::new();
+            let mut expiring = Vec::new();
             while let Some(key) = cursor.peek().await? {
                 let (digest, mut entry) = cursor.take_entry(key).await?;
                 drop_expired(&mut entry.versions, now_ms);
@@ -180,12 +197,18 @@ impl LossCheck<'_> {
                     values.lasting += 1;
                     values.deleted += u64::from(entry.versions[0].is_marker);
                     keys.push((entry.key.detached(), digest));
+                } else if has_value(&entry.versions) {
+                    expiring.push((entry.key.detached(), digest));
+                }
+                if expiring.len() == BATCH_KEYS {
+                    values.add_expiring(&range, std::mem::take(&mut expiring)).await;
                 }
                 if keys.len() == BATCH_KEYS {
                     values.add_survivors(&range, std::mem::take(&mut keys)).await?;
                 }
             }
             values.add_survivors(&range, keys).await?;
+            values.add_expiring(&range, expiring).await;
         }
         Ok(values)
     }
@@ -200,12 +223,24 @@ struct PreviousValues {
     deleted: u64,
     /// Those of them that still have a value in the cluster.
     surviving: u64,
-    /// The surviving ones that were written again with a time to live. A lock's holder does that in an emptied cluster too.
+    /// Those of them whose record is corrupt in the cluster.
+    corrupt: u64,
+    /// The surviving ones that were written again as a lease is. A lock's holder does that in an emptied cluster too.
     renewed: u64,
+    /// The keys that expire soon, and that the cluster has unchanged.
+    expiring: u64,
 }
 
 impl PreviousValues {
-    /// Reads keys from the cluster, each given with its previous digest. A corrupt record counts as a value.
+    /// Reads keys that expire soon from the cluster, each given with its previous digest.
+    async fn add_expiring(&mut self, range: &KeyRange, keys: Vec<(Key, u128)>) {
+        let (keys, digests): (Vec<Key>, Vec<u128>) = keys.into_iter().unzip();
+        for (digest, state) in digests.into_iter().zip(range.read(&keys).await) {
+            self.expiring += u64::from(state.is_ok_and(|it| it.digest == digest));
+        }
+    }
+
+    /// Reads lasting keys from the cluster, each given with its previous digest.
     async fn add_survivors(&mut self, range: &KeyRange, keys: Vec<(Key, u128)>) -> Outcome<()> {
         let (keys, digests): (Vec<Key>, Vec<u128>) = keys.into_iter().unzip();
         for ((key, digest), state) in keys.iter().zip(digests).zip(range.read(&keys).await) {
@@ -215,12 +250,14 @@ impl PreviousValues {
             };
             match state {
                 Ok(state) if has_value(&state.versions) => {
-                    let expires = state.versions.iter().all(|it| it.value.expires_at_ms.is_some());
+                    let lease_end_ms = range.client.time_ms() + LEASE_MS;
+                    let mut ends = state.versions.iter().map(|it| it.value.expires_at_ms);
+                    let expires = ends.all(|end| end.is_some_and(|at_ms| at_ms <= lease_end_ms));
                     self.surviving += 1;
                     self.renewed += u64::from(expires && state.digest != digest);
                 }
                 Ok(_) => {}
-                Err(failure) if failure.code() == ExitCode::Damaged => self.surviving += 1,
+                Err(failure) if failure.code() == ExitCode::Damaged => self.corrupt += 1,
                 // The bucket is deleted.
                 Err(failure) if failure.code() == ExitCode::NotFound => {}
                 Err(failure) => return Err(failure),

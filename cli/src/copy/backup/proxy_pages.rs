@@ -14,6 +14,9 @@ use object_store::client::{
 /// How much of a body is searched for its root element.
 const HEAD_BYTES: usize = 1_024;
 
+/// The longest name of a role, or token of a metadata service. The library panics if a URL gets much longer.
+pub(super) const WORD_BYTES: usize = 8_192;
+
 #[derive(Debug, thiserror::Error)]
 #[error(
     "the answer is not an S3 store's. Check that AWS_ENDPOINT_URL names the store itself, and no proxy that asks for a login"
@@ -89,7 +92,7 @@ async fn with_one_word(response: HttpResponse) -> Result<HttpResponse, HttpError
     let (mut parts, body) = response.into_parts();
     let word = body.bytes().await?.trim_ascii().to_vec();
     let fits = |byte: &u8| byte.is_ascii_alphanumeric() || b"+=,.@_-/:".contains(byte);
-    if !word.iter().all(fits) {
+    if word.len() > WORD_BYTES || !word.iter().all(fits) {
         return Err(HttpError::new(HttpErrorKind::Decode, UnexpectedMetadata));
     }
     parts.headers.insert(CONTENT_LENGTH, word.len().into());

@@ -11,7 +11,7 @@ use object_store::{ClientConfigKey, Error, RetryConfig};
 use tokio::time::timeout;
 
 use crate::copy::backup::credentials::{CheckedCredentials, TokenFile, UnusableToken};
-use crate::copy::backup::proxy_pages::CheckingConnector;
+use crate::copy::backup::proxy_pages::{CheckingConnector, WORD_BYTES};
 use crate::copy::backup::repository::Repository;
 use crate::copy::backup::store_error::root_cause;
 use crate::terminal::failure::{Failure, Outcome};
@@ -216,6 +216,11 @@ fn check_credentials(name: &str) -> Outcome<()> {
             .advise(
                 "If it comes from a file, check that the file's lines do not end with CR LF.",
             ));
+        }
+    }
+    for name in ["AWS_ROLE_ARN", "AWS_ROLE_SESSION_NAME"] {
+        if variable(name).is_some_and(|it| it.len() > WORD_BYTES) {
+            return Err(Failure::usage(format!("{name} is longer than {WORD_BYTES} bytes")));
         }
     }
     let content_type = "AWS_DEFAULT_CONTENT_TYPE";

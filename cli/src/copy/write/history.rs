@@ -32,6 +32,8 @@ struct Plan<'v> {
     removals: Vec<&'v Value>,
     /// Versions that the source may have lost, and that are added again above older ones. They are removed only after that.
     moved: Vec<&'v Value>,
+    /// The source lacks the target's newest version, but may have lost it, so it stays where it is.
+    spares_newest: bool,
 }
 
 impl<'v> Plan<'v> {
@@ -111,11 +113,11 @@ impl KeyWrite<'_> {
             match (found.first(), intact.first()) {
                 (Some(there), Some(newest))
                     if is_newest_lost
-                        && plan.removes(there)
+                        && (plan.removes(there) || plan.spares_newest)
                         && !is_replaced(there)
                         && there.about.written_ms > newest.about.written_ms =>
                 {
-                    self.keep_on_top(&mut plan).await?
+                    self.keep_on_top(&mut plan, there).await?
                 }
                 (found_newest, _) => self.put_newest_first(&mut plan, found_newest).await?,
             }
@@ -209,9 +211,9 @@ impl KeyWrite<'_> {
         Ok(None)
     }
 
-    /// Keeps the target's newest version, which the source has removed. Its successor is lost, and the intact versions are older.
-    async fn keep_on_top(&self, plan: &mut Plan<'_>) -> Outcome<()> {
-        let newest = plan.removals.pop().expect("the plan removes it");
+    /// Keeps the target's newest version, which the source lacks. The source has lost its own newest one, and its intact ones are older.
+    async fn keep_on_top<'v>(&self, plan: &mut Plan<'v>, newest: &'v Value) -> Outcome<()> {
+        plan.removals.pop_if(|it| it.dot == newest.dot);
         let older = std::mem::take(&mut plan.appends);
         if !older.is_empty() && self.can_insert().await? {
             plan.insertions = older;
@@ -266,9 +268,11 @@ impl KeyWrite<'_> {
         }
         wanted.reverse();
         plan.appends = wanted;
-        for there in spared {
+        for there in &spared {
             plan.move_into_place(there);
         }
+        let is_newest = |there: &&Value| there.dot == found[0].dot;
+        plan.spares_newest = spared.iter().any(is_newest) && !plan.moved.iter().any(is_newest);
         Ok(plan)
     }
 
@@ -328,7 +332,7 @@ impl KeyWrite<'_> {
 
     /// Returns false if it has stopped at a lost version.
     async fn apply(&mut self, plan: Plan<'_>, found_newest: Option<&Value>) -> Outcome<bool> {
-        let Plan { retags, appends, insertions, kept_newest, removals, moved } = plan;
+        let Plan { retags, appends, insertions, kept_newest, removals, moved, .. } = plan;
         for (there, wanted) in retags {
             self.edit(
                 there,

@@ -1,6 +1,7 @@
 //! The directory of the fragments: `fragments` in the log's directory, or `paths.fragments`.
 //!
-//! A separate directory names its owner, as a log does. Fragment GC would otherwise empty a disk of another cluster that was mounted there.
+//! Fragment GC removes every fragment that no record refers to. So a separate directory names its owner and that node's log. It would
+//! otherwise be emptied if it belongs to another cluster, or if the nodes start while the disks of their logs are not mounted.
 
 use std::fs;
 use std::os::unix::fs::MetadataExt;
@@ -10,11 +11,13 @@ use kvorum_store::FragmentOptions;
 
 use crate::config::Config;
 use crate::runtime::error::RunError;
+use crate::runtime::storage::directory::replace;
 use crate::runtime::storage::disk_space::DiskSpace;
-use crate::runtime::storage::set_aside::{self, FRAGMENTS, OWNER_FILE, place_of};
+use crate::runtime::storage::set_aside::{self, FRAGMENTS, LOST_AND_FOUND, OWNER_FILE, place_of};
 
 pub(crate) struct FragmentsPath {
     pub(crate) path: PathBuf,
+    root: PathBuf,
     log: PathBuf,
     index: PathBuf,
 }
@@ -27,7 +30,7 @@ impl FragmentsPath {
             Some(path) => root.join(path),
             None => log.join(FRAGMENTS),
         };
-        FragmentsPath { path, log, index: root.join(&config.paths.index) }
+        FragmentsPath { path, root: root.to_owned(), log, index: root.join(&config.paths.index) }
     }
 
     fn is_separate(&self) -> bool {
@@ -46,15 +49,33 @@ impl FragmentsPath {
             return Err(RunError::FragmentsMisplaced { path: self.path.clone() });
         }
         let old = self.log.join(FRAGMENTS);
-        if fs::read_dir(&old).is_ok_and(|mut entries| entries.next().is_some()) {
+        if has_fragments(&old) {
             return Err(RunError::FragmentsLeft { old, new: self.path.clone() });
         }
-        set_aside::check_owner(&self.path, config).map_err(|error| match error {
-            RunError::OtherOwner { path, node, cluster } => {
-                RunError::OtherFragments { path, node, cluster }
-            }
-            error => error,
-        })
+        // Another node's default directory has no owner file, but its log has.
+        for directory in place_of(&self.path).ancestors().take(2) {
+            set_aside::check_owner(directory, config).map_err(|error| match error {
+                RunError::OtherOwner { node, cluster, .. } => {
+                    RunError::OtherFragments { path: self.path.clone(), node, cluster }
+                }
+                error => error,
+            })?;
+        }
+        Ok(())
+    }
+
+    /// Refuses fragments that were stored with another log than the one that is open.
+    pub(crate) fn check_log(&self, store_id: u128) -> Result<(), RunError> {
+        if !self.is_separate() {
+            return Ok(());
+        }
+        let owner = fs::read_to_string(self.path.join(OWNER_FILE)).unwrap_or_default();
+        let is_other = owner.lines().nth(1).is_some_and(|line| line != log_line(store_id));
+        if is_other && has_fragments(&self.path) {
+            let (path, log) = (self.path.clone(), self.log.clone());
+            return Err(RunError::FragmentsOfOtherLog { path, log });
+        }
+        Ok(())
     }
 
     /// Whether the node has never used this directory. The mount point of a new disk exists, but names no owner.
@@ -63,21 +84,38 @@ impl FragmentsPath {
         !proof.exists()
     }
 
-    /// Records this node as the owner of a separate directory, which must exist.
-    pub(crate) fn claim(&self, config: &Config) -> Result<(), RunError> {
-        if self.is_separate() { set_aside::note_owner(&self.path, config) } else { Ok(()) }
+    /// Records this node and its log as the owner of a separate directory, which must exist.
+    pub(crate) fn claim(&self, config: &Config, store_id: u128) -> Result<(), RunError> {
+        let path = self.path.join(OWNER_FILE);
+        let text = format!("{}\n{}\n", set_aside::owner_line(config), log_line(store_id));
+        if !self.is_separate() || fs::read(&path).is_ok_and(|noted| noted == text.as_bytes()) {
+            return Ok(());
+        }
+        replace(&path, text.as_bytes()).map_err(RunError::file(path))
     }
 
-    /// Fragments leave a reserve for the log and the index, unless they have a disk of their own.
+    /// Fragments leave a reserve for the log, the index and the node's directory, unless they have a disk of their own.
     pub(crate) fn options(&self) -> FragmentOptions {
         let mut options = FragmentOptions::default();
         if let Some(disk) = DiskSpace::of(&self.path) {
             options.fit_to_disk(disk.total_bytes);
         }
         let device = |path: &PathBuf| fs::metadata(path).ok().map(|it| it.dev());
-        if ![device(&self.log), device(&self.index)].contains(&device(&self.path)) {
+        if ![&self.log, &self.index, &self.root].map(device).contains(&device(&self.path)) {
             options.kept_free_bytes = 0;
         }
         options
     }
+}
+
+fn log_line(store_id: u128) -> String {
+    format!("log {store_id:032x}")
+}
+
+/// Whether a directory or one of its subdirectories has a file other than the owner's.
+fn has_fragments(directory: &Path) -> bool {
+    let entries = fs::read_dir(directory).into_iter().flatten().flatten();
+    let mut others =
+        entries.filter(|it| it.file_name() != OWNER_FILE && it.file_name() != LOST_AND_FOUND);
+    others.any(|it| !it.file_type().is_ok_and(|kind| kind.is_dir()) || has_fragments(&it.path()))
 }

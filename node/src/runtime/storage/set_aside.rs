@@ -22,7 +22,7 @@ use crate::runtime::storage::directory::{replace, sync_directory};
 pub(super) const OWNER_FILE: &str = "owner";
 
 /// Present if the directory is the root of a file system.
-const LOST_AND_FOUND: &str = "lost+found";
+pub(super) const LOST_AND_FOUND: &str = "lost+found";
 
 /// The subdirectory of the log's directory that holds fragments. It stays in use when the log is set aside.
 pub(crate) const FRAGMENTS: &str = "fragments";
@@ -32,6 +32,12 @@ const ASIDE: &str = ".set-aside-";
 
 fn owner_of(config: &Config) -> (NodeId, &str) {
     (config.node.id, &config.cluster.name)
+}
+
+/// The first line of an owner file.
+pub(super) fn owner_line(config: &Config) -> String {
+    let (node, cluster) = owner_of(config);
+    format!("{node} of {cluster}")
 }
 
 /// Checks that a log belongs to this node or is unclaimed.
@@ -61,8 +67,7 @@ pub(crate) fn check_owner(log: &Path, config: &Config) -> Result<(), RunError> {
 /// Records this node as the log's owner.
 pub(crate) fn note_owner(log: &Path, config: &Config) -> Result<(), RunError> {
     let path = log.join(OWNER_FILE);
-    let (node, cluster) = owner_of(config);
-    let text = format!("{node} of {cluster}\n");
+    let text = format!("{}\n", owner_line(config));
     match fs::read(&path) {
         Ok(noted) if noted == text.as_bytes() => Ok(()),
         _ => replace(&path, text.as_bytes()).map_err(RunError::file(path)),
