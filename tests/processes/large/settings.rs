@@ -50,6 +50,7 @@ fn fragments_move_to_their_own_directory_as_the_manual_says() {
 
     fs::create_dir_all(old.join("0a1")).expect("created");
     site.start_node("n1");
+    site.is_healthy();
     site.stop("n1");
     let (log, unmounted) = (site.directory("n1/log"), site.directory("unmounted"));
     fs::rename(&log, &unmounted).expect("moved");

@@ -112,8 +112,7 @@ impl KeyWrite<'_> {
             let is_replaced = |there: &Value| there.is_null && intact.iter().any(|it| it.is_null);
             match (found.first(), intact.first()) {
                 (Some(there), Some(newest))
-                    if is_newest_lost
-                        && (plan.removes(there) || plan.spares_newest)
+                    if (plan.spares_newest || is_newest_lost && plan.removes(there))
                         && !is_replaced(there)
                         && there.about.written_ms > newest.about.written_ms =>
                 {
