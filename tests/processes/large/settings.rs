@@ -76,9 +76,10 @@ fn a_bucket_can_erasure_code_smaller_values() {
     let fragments = site.directory("n1/log/fragments");
     let put = |bytes: usize| {
         fs::write(site.home().join("photo"), &large(1)[..bytes]).expect("written");
-        site.kv(&["put", "photo", "--file", "photo", "--bucket", "locks"]).expect(0);
-        site.kv(&["get", "photo", "--file", "copy", "--bucket", "locks"]).expect(0);
+        consensus::on(&site, "put photo --file photo").expect(0);
+        consensus::on(&site, "get photo --file copy").expect(0);
         assert!(fs::read(site.home().join("copy")).expect("read") == large(1)[..bytes]);
+        site.is_healthy();
         count_files(&fragments)
     };
     assert_eq!(put(1 << 20), 0);
