@@ -149,6 +149,11 @@ impl ChangeQueue {
         self.scan_ms = None;
     }
 
+    /// Whether a scan has yet to begin, even if another one is running.
+    pub fn is_scan_due(&self) -> bool {
+        self.gap_ms.is_some()
+    }
+
     /// Whether a scan is due or running.
     pub fn needs_scan(&self) -> bool {
         self.gap_ms.or(self.scan_ms).is_some()

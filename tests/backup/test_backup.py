@@ -391,7 +391,12 @@ def test_names_and_settings_that_would_misplace_a_backup_are_refused(cluster):
     for name in "sftp:me@nas:/backups", "~/backups", "s3:/acme":
         site.kv("backup", "create", name, exits=2)
     keys = {"AWS_ACCESS_KEY_ID": "id", "AWS_SECRET_ACCESS_KEY": "secret", "AWS_ENDPOINT_URL": "http://127.0.0.1:9"}
-    for wrong in {"AWS_ENDPOINT_URL": "127.0.0.1:9"}, {"AWS_ACCESS_KEY_ID": "id\r"}, {"AWS_SECRET_ACCESS_KEY": ""}:
+    for wrong in (
+        {"AWS_ENDPOINT_URL": "127.0.0.1:9"},
+        {"AWS_ACCESS_KEY_ID": "id\r"},
+        {"AWS_SECRET_ACCESS_KEY": ""},
+        {"AWS_READ_TIMEOUT": "500000000000y"},
+    ):
         site.kv("backup", "create", "s3://acme/kv", exits=2, **keys | wrong)
     site.kv("backup", "create", "s3://acme?region=eu-west-1", exits=2, **keys)
     assert set(site.dir.iterdir()) == before
@@ -596,23 +601,34 @@ def test_a_restore_that_keeps_adds_newer_versions_and_leaves_the_revision_of_an_
 def test_a_restore_that_keeps_completes_an_interrupted_history(cluster):
     site = cluster(1)
     site.kv("bucket", "create", "docs", "--rule", "consensus", "--versioning", "enabled")
-    oldest = int(site.kv("put", "plan", "1", "-b", "docs"))
-    site.kv("put", "plan", "2", "-b", "docs")
     restore = "restore", "repo", "-b", "docs", "--into", "copy", "--existing", "keep"
+    revisions = [int(site.kv("put", "plan", value, "-b", "docs")) for value in "1234567"]
+    site.kv("backup", "create", "repo")
+    # An interruption leaves the newest version, and lacks those beneath it. So does a restore of this second backup.
+    for revision in revisions[3:6]:
+        site.kv("versions", "delete", "plan", "-b", "docs", "--revision", revision)
     site.kv("backup", "create", "repo")
     site.kv(*restore)
-    site.kv("versions", "delete", "plan", "-b", "docs", "--revision", oldest)
-    for added in "3456", "7":
-        for value in added:
-            site.kv("put", "plan", value, "-b", "docs")
-        site.kv("backup", "create", "repo")
-        site.kv(*restore)
-        complete = site.history("plan", "copy")
-        # An interruption leaves the newest version, and lacks those beneath it.
-        for version in site.doc("versions", "ls", "-b", "copy")["keys"][0]["versions"][1:3]:
-            site.kv("versions", "delete", "plan", "-b", "copy", "--revision", version["revision"])
+    assert site.history("plan", "copy") == [b"1", b"2", b"3", b"7"]
+    site.kv(*restore, "--backup", 1)
+    assert site.history("plan", "copy") == [str(number).encode() for number in range(1, 8)]
+
+
+@pytest.mark.parametrize("removed", [[1], [2, 1], [1, 2], [3, 1], [1, 2, 3]])
+def test_a_restore_that_keeps_leaves_removed_versions_removed(cluster, removed):
+    site = cluster(1)
+    site.kv("bucket", "create", "docs", "--rule", "consensus", "--versioning", "enabled")
+    for value in "1234":
+        site.kv("put", "plan", value, "-b", "docs")
+    site.kv("backup", "create", "repo")
+    restore = "restore", "repo", "-b", "docs", "--into", "copy", "--existing", "keep"
     site.kv(*restore)
-    assert site.history("plan", "copy") == complete == [str(number).encode() for number in range(1, 8)]
+    versions = site.doc("versions", "ls", "-b", "copy")["keys"][0]["versions"]
+    for age in removed:
+        site.kv("versions", "delete", "plan", "-b", "copy", "--revision", versions[age]["revision"])
+    before = site.doc("versions", "ls", "-b", "copy")
+    site.kv(*restore)
+    assert site.doc("versions", "ls", "-b", "copy") == before
 
 
 def test_a_restore_that_keeps_removes_nothing_if_its_values_expire_meanwhile(cluster):

@@ -2,6 +2,7 @@
 
 import contextlib
 import fcntl
+import itertools
 import json
 import os
 import pty
@@ -330,6 +331,28 @@ def test_a_guard_holds_on_the_second_run_and_for_another_bucket_of_the_same_name
     target.kv("put", "theirs", "x", "-b", "shop")
     source.kv("mirror", *to, "--once", exits=5)
     assert target.values("-b", "shop") == {"theirs": ["x"]}
+
+
+def test_keys_that_were_copied_before_the_guard_do_not_hide_the_deletes_from_a_later_run(cluster):
+    source, target = cluster(1), cluster(1)
+    to = target.as_target()
+    source.kv("bucket", "create", "shop")
+    source.load("shop", [f"old/{number}" for number in range(20)])
+    source.kv("mirror", *to, "--once")
+    source.kv("delete", "--prefix", "old/", "--yes", "-b", "shop")
+    # These keys make the scan slow.
+    source.load("shop", [f"filler/{number}" for number in range(20_000)])
+    shop, copy = source.connect().bucket("shop", text=True), target.connect().bucket("shop", text=True)
+    numbers = itertools.count()
+    while len(list(copy.keys("new/"))) <= 20:
+        mirror = source.spawn(KV, "mirror", *to)
+        while mirror.poll() is None and len(list(copy.keys("new/"))) <= 20:
+            for number in itertools.islice(numbers, 10):
+                shop.put(f"new/{number}", "v")
+        mirror.kill()
+        mirror.wait()
+    source.kv("mirror", *to, "--once", exits=5)
+    assert len(list(copy.keys("old/"))) == 20
 
 
 def test_after_the_loss_of_a_disk_nothing_in_the_target_changes_until_that_is_accepted(cluster):

@@ -117,6 +117,14 @@ def test_a_backup_repeats_the_requests_that_the_store_fails(site, store, answer)
     assert site.doc("backup", "verify", "s3://backups/kv")["intact"] == [1]
 
 
+def test_a_backup_says_once_why_it_waits(site, store):
+    # The pauses between eight attempts add up to more than the time for which the command stays silent.
+    failures = [(503, b"<Error><Code>SlowDown</Code></Error>")] * 8
+    store.fault = lambda method, path: failures.pop() if failures and "/data-" in path else None
+    said = site.run(KV, "backup", "create", "s3://backups/kv").stderr
+    assert said.count(b"SlowDown. Trying again") == 1
+
+
 def test_a_backup_outlives_an_outage_of_its_store(site, store):
     """OUTAGE_SECONDS sets how long the store answers 503 from the first put on."""
     seconds, first_put = float(os.environ.get("OUTAGE_SECONDS", "2")), []

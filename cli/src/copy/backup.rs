@@ -65,9 +65,9 @@ pub(crate) enum BackupVerb {
 pub(crate) async fn run(verb: BackupVerb, output: Output) -> Outcome<ExitCode> {
     match verb {
         BackupVerb::Create(options) => create::run(&options, output).await,
-        BackupVerb::Ls(location) => maintain::list(&location.open().await?, output).await,
+        BackupVerb::Ls(location) => maintain::list(&location.open(output).await?, output).await,
         BackupVerb::Verify { location, backup } => {
-            maintain::verify(&location.open().await?, backup, output).await
+            maintain::verify(&location.open(output).await?, backup, output).await
         }
         BackupVerb::Prune(options) => prune::run(&options, output).await,
     }?;

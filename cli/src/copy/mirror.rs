@@ -33,6 +33,7 @@ use crate::terminal::signals::Signals;
 mod bucket;
 mod catalog;
 mod configuration;
+mod created;
 mod key_file;
 mod losses;
 mod metrics;

@@ -232,6 +232,9 @@ impl VersionSet {
             Change::Delete | Change::Abort { .. } => None,
             Change::Edit(revision, edit) => {
                 let (dot, new) = self.edited(revision, &edit).expect("it was not refused");
+                if new.is_none() {
+                    self.note_removal(dot);
+                }
                 return self.replace(|_, it| it.0 == dot, new.map(|new| (dot, new)));
             }
             Change::Stamped(_) | Change::Operation(_) => unreachable!("these need other rules"),

@@ -14,7 +14,7 @@ use bytes::Bytes;
 use super::clock::Dot;
 use super::conditional::{ConditionalWrite, Decision};
 use super::mint::Change;
-use super::set::{Version, VersionSet};
+use super::set::{SupersededIds, Version, VersionSet};
 use crate::about::{About, Tag};
 use crate::limits;
 
@@ -205,6 +205,16 @@ impl VersionSet {
         match about.is_valid() {
             true => Ok((*dot, Some(Version { about, ..version.clone() }))),
             false => Err(Decision::InvalidTags),
+        }
+    }
+
+    /// Lets the next newer version remember that this one is being removed. A restore thereby tells the gap from one of an interrupted copy.
+    pub(super) fn note_removal(&mut self, removed: Dot) {
+        let operation = self.version(removed).map(|it| it.operation);
+        let versions = self.versions.iter_mut().filter(|(_, it)| !it.is_open());
+        let newer = versions.filter(|(dot, _)| dot.counter > removed.counter);
+        if let Some((_, next)) = newer.min_by_key(|(dot, _)| dot.counter) {
+            next.superseded = SupersededIds::of(operation);
         }
     }
 

@@ -39,7 +39,8 @@ use crate::limits;
 pub struct Version {
     /// The client operation that made it.
     pub operation: OperationId,
-    /// The operations that it replaced, so that their late retries are recognised.
+    /// The operations that it replaced, so that their late retries are recognised. In a `consensus` bucket: the operation of a removed
+    /// version that came directly before it.
     pub superseded: SupersededIds,
     /// The value, up to [`limits::INLINE_VALUE_BYTES`](crate::limits::INLINE_VALUE_BYTES).
     pub value: Bytes,

@@ -51,6 +51,20 @@ fn random_puts_deletes_and_removals_give_the_history_of_the_model() {
     }
 }
 
+#[test]
+fn only_the_next_newer_version_remembers_a_removal() {
+    let mut set = leading(Floor::default());
+    for _ in 0..4 {
+        apply(&mut set, Versioning::Enabled, value("v"));
+    }
+    for revision in [2, 4] {
+        apply(&mut set, Versioning::Enabled, Change::Edit(revision, VersionEdit::Remove.into()));
+    }
+    let history = set.history().into_iter();
+    let marks = history.map(|((dot, it), _)| (dot.counter, !it.superseded.is_empty()));
+    assert_eq!(Vec::from_iter(marks), [(3, true), (1, false)]);
+}
+
 fn insert(set: &mut VersionSet, versioning: Versioning, change: Change, beneath: u64) -> Decision {
     let write = write(set.rank().1 + 1, change, None);
     decide(set, ConditionalWrite { versioning, beneath: Some(beneath), ..write })

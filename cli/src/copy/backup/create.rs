@@ -89,7 +89,7 @@ pub(super) async fn run(options: &CreateArguments, output: Output) -> Outcome<()
     let (found, client) =
         find_and_connect(&options.connection, output, |it| it.deadline(patience)).await?;
     let began_ms = client.time_ms();
-    let repository = options.location.create().await?;
+    let repository = options.location.create(output).await?;
     let scope = options.scope(&client);
     let numbers = repository.numbers().await?;
     let number = numbers.last().map_or(1, |newest| newest + 1);

@@ -19,6 +19,9 @@ const SOURCE: &str = "credentials";
 #[error("they contain a character that no header can have")]
 struct UnusableCredentials;
 
+/// The longest name of a role, or token of a metadata service. The library panics if a URL gets much longer.
+pub(super) const WORD_BYTES: usize = 8_192;
+
 /// The longest web identity token that Amazon accepts. It fits into a URL even if every byte is escaped.
 const TOKEN_BYTES: usize = 20_000;
 

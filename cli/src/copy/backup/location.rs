@@ -14,6 +14,7 @@ use crate::copy::backup::s3;
 use crate::copy::directory;
 use crate::terminal::failure::{Failure, Outcome};
 use crate::terminal::files::is_unsupported;
+use crate::terminal::output::Output;
 
 const REMOTE_ADVICE: &str =
     "kv writes only to a directory or to s3://BUCKET/PATH. Mount the other machine's directory.";
@@ -50,7 +51,7 @@ impl Location {
     }
 
     /// Opens the repository for a new backup, and creates its directory if necessary.
-    pub(super) async fn create(&self) -> Outcome<Repository> {
+    pub(super) async fn create(&self, output: Output) -> Outcome<Repository> {
         let path = &self.repository;
         if self.url().is_none() {
             directory::check_is_local(path, REMOTE_ADVICE)?;
@@ -58,10 +59,10 @@ impl Location {
                 .map_err(|error| Failure::file("create", path, &error))?;
             check_syncs(path)?;
         }
-        self.open().await
+        self.open(output).await
     }
 
-    pub(super) async fn open(&self) -> Outcome<Repository> {
+    pub(super) async fn open(&self, output: Output) -> Outcome<Repository> {
         let path = &self.repository;
         let name = self.repository.display().to_string();
         match self.url() {
@@ -76,7 +77,7 @@ impl Location {
                 Ok(Repository::new(Arc::new(files.with_fsync(true)), &name, Some(path.clone())))
             }
             Some(("s3", rest)) if rest.starts_with(|it: char| it.is_ascii_alphanumeric()) => {
-                s3::open(&name, bucket_and_path(rest)).await
+                s3::open(&name, bucket_and_path(rest)).await.map(|it| it.warning_on(output))
             }
             Some(_) => {
                 Err(Failure::usage(format!("{name} is neither a directory nor s3://BUCKET/PATH")))

@@ -11,11 +11,10 @@ use object_store::client::{
     ReqwestConnector,
 };
 
+use crate::copy::backup::credentials::WORD_BYTES;
+
 /// How much of a body is searched for its root element.
 const HEAD_BYTES: usize = 1_024;
-
-/// The longest name of a role, or token of a metadata service. The library panics if a URL gets much longer.
-pub(super) const WORD_BYTES: usize = 8_192;
 
 #[derive(Debug, thiserror::Error)]
 #[error(

@@ -44,7 +44,7 @@ pub(crate) struct PruneArguments {
 
 pub(super) async fn run(options: &PruneArguments, output: Output) -> Outcome<()> {
     let &PruneArguments { keep_full, dry_run, no_verify, .. } = options;
-    let repository = &options.location.open().await?;
+    let repository = &options.location.open(output).await?;
     let mut pruned = repository.existing().await?;
     let newest = pruned[pruned.len() - 1];
     if !dry_run {

@@ -57,6 +57,9 @@ const LEAST_ATTEMPTS: u32 = 3;
 /// A file is unreadable if a store that answers listings fails to read it this many times in a row, which takes about 16 seconds.
 const FAILED_READS: u32 = 7;
 
+/// A request is repeated for this long before the user is told why the command waits.
+const SILENT_FOR: Duration = Duration::from_secs(10);
+
 /// The pause between two attempts doubles within this range.
 const FIRST_PAUSE: Duration = Duration::from_millis(250);
 const LONGEST_PAUSE: Duration = Duration::from_secs(10);
@@ -81,6 +84,8 @@ pub(super) struct Repository {
     identity: Option<(u64, u64)>,
     /// The files that this process has written, with their sizes.
     written: Arc<Mutex<BTreeMap<String, u64>>>,
+    /// Takes one warning about a request that keeps failing.
+    delay_output: Arc<Mutex<Option<Output>>>,
 }
 
 impl Repository {
@@ -90,7 +95,27 @@ impl Repository {
         directory: Option<PathBuf>,
     ) -> Repository {
         let identity = directory.as_deref().and_then(identity_of);
-        Repository { store, name: name.into(), directory, identity, written: Arc::default() }
+        Repository {
+            store,
+            name: name.into(),
+            directory,
+            identity,
+            written: Arc::default(),
+            delay_output: Arc::default(),
+        }
+    }
+
+    pub(super) fn warning_on(self, output: Output) -> Repository {
+        Repository { delay_output: Arc::new(Mutex::new(Some(output))), ..self }
+    }
+
+    fn warn_of_delay(&self, error: &Error) {
+        let Some(output) = self.delay_output.lock().expect("it is not poisoned").take() else {
+            return;
+        };
+        let failure = self.failure("use", "", error);
+        let minutes = REPEATS_FOR.as_secs() / 60;
+        output.warn(&format!("{}. Trying again for {minutes} minutes.", failure.message()));
     }
 
     pub(super) fn damaged(&self, file: &str, fault: &str) -> Failure {
@@ -167,6 +192,9 @@ impl Repository {
             let failing_for = failed_at.get_or_insert_with(Instant::now).elapsed();
             if failing_for >= REPEATS_FOR && attempts >= LEAST_ATTEMPTS {
                 return Err(error);
+            }
+            if failing_for >= SILENT_FOR {
+                self.warn_of_delay(&error);
             }
             sleep(pause).await;
             pause = LONGEST_PAUSE.min(pause * 2);

@@ -89,7 +89,7 @@ struct Tally {
 }
 
 pub(crate) async fn run(options: &RestoreArguments, output: Output) -> Outcome<ExitCode> {
-    let repository = options.location.open().await?;
+    let repository = options.location.open(output).await?;
     let backup = options.backup.resolve(&repository).await?;
     let chain = Chain::read(&repository, backup).await?;
     let (chosen, prefix) = options.select(&chain.manifests[0])?;

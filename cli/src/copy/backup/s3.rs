@@ -10,8 +10,8 @@ use object_store::prefix::PrefixStore;
 use object_store::{ClientConfigKey, Error, RetryConfig};
 use tokio::time::timeout;
 
-use crate::copy::backup::credentials::{CheckedCredentials, TokenFile, UnusableToken};
-use crate::copy::backup::proxy_pages::{CheckingConnector, WORD_BYTES};
+use crate::copy::backup::credentials::{CheckedCredentials, TokenFile, UnusableToken, WORD_BYTES};
+use crate::copy::backup::proxy_pages::CheckingConnector;
 use crate::copy::backup::repository::Repository;
 use crate::copy::backup::store_error::root_cause;
 use crate::terminal::failure::{Failure, Outcome};
@@ -21,6 +21,8 @@ const TIMEOUT: Duration = Duration::from_secs(600);
 
 /// The default time for connecting. It includes the lookup, which waits five seconds for each name server that is down.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(15);
+
+const LONGEST_TIMEOUT: Duration = Duration::from_secs(100 * 365 * 24 * 3_600);
 
 /// How long the store may take for its first answer.
 const FIRST_ANSWER: Duration = Duration::from_secs(30);
@@ -76,6 +78,7 @@ fn builder_from_variables() -> AmazonS3Builder {
 pub(super) async fn open(name: &str, (bucket, path): (&str, &str)) -> Outcome<Repository> {
     check_bucket(name, bucket)?;
     check_credentials(name)?;
+    check_timeouts()?;
     let given = check_urls(name, bucket)?;
     // After a virtual host, the library makes a last slash part of every file's name, and listings then miss the files.
     let endpoint = given.trim_end_matches('/');
@@ -88,6 +91,19 @@ pub(super) async fn open(name: &str, (bucket, path): (&str, &str)) -> Outcome<Re
         }
     }
     Ok(repository)
+}
+
+/// The library adds a timeout to the current time, and panics if the sum overflows. It reports other wrong values itself.
+fn check_timeouts() -> Outcome<()> {
+    for name in env::vars_os().filter_map(|(name, _)| name.into_string().ok()) {
+        let is_time = name.ends_with("_TIMEOUT") || name.ends_with("_INTERVAL");
+        let time = variable(&name).and_then(|it| humantime::parse_duration(&it).ok());
+        if name.starts_with("AWS_") && is_time && time.is_some_and(|it| it > LONGEST_TIMEOUT) {
+            return Err(Failure::usage(format!("{name} is longer than 100 years"))
+                .advise("Write a time such as 600s."));
+        }
+    }
+    Ok(())
 }
 
 fn is_virtual_host(endpoint: &str, bucket: &str) -> bool {

@@ -18,6 +18,7 @@ use crate::connect::explain;
 use crate::copy::disks::{Copies, Disks, Loss};
 use crate::copy::mirror::Mirror;
 use crate::copy::mirror::configuration::TargetConfiguration;
+use crate::copy::mirror::created::CreatedKeys;
 use crate::copy::mirror::losses::LossGuard;
 use crate::copy::mirror::nodes::Nodes;
 use crate::copy::mirror::state::Pair;
@@ -61,6 +62,7 @@ pub(super) struct BucketMirror {
     pub(super) target_guard: LossGuard,
     pub(super) configuration: Arc<TargetConfiguration>,
     pub(super) source_bucket: Bucket,
+    pub(super) created: CreatedKeys,
     large_copies: Semaphore,
     marks: Mutex<Marks>,
     /// When a scan was last repeated, by the clock of `changes`.
@@ -141,6 +143,7 @@ impl BucketMirror {
             source,
             copier,
             changes,
+            created: CreatedKeys::new(pairs.with_extension("created")),
             pairs,
             overwrite: options.overwrite,
             only_compares,
@@ -165,9 +168,30 @@ impl BucketMirror {
         self.start.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Lets all reported deletes be copied from now on.
-    pub(super) fn note_passed_guard(&self) {
+    /// Lets all reported deletes be copied from now on, and all of the target's keys count in the next scan.
+    pub(super) fn note_passed_guard(&self) -> Outcome<()> {
         *self.start() = None;
+        if self.only_compares {
+            return Ok(());
+        }
+        let is_scan_due = self.changes.queue().is_scan_due();
+        self.created.note_passed_guard(is_scan_due)
+    }
+
+    /// Remembers the reported keys among these writes that have no value in the target yet.
+    fn note_created(&self, writes: &[Wanted]) -> Outcome<()> {
+        if self.overwrite {
+            return Ok(());
+        }
+        let mut keys = Vec::new();
+        for Wanted { entry, found, .. } in writes {
+            let is_new = found.as_ref().is_some_and(|it| !has_value(&it.versions));
+            if is_new && has_value(&entry.versions) && !self.marks().scanned.contains(&entry.key) {
+                keys.push(&entry.key);
+            }
+        }
+        let is_scan_due = self.changes.queue().is_scan_due();
+        self.created.add(&keys, is_scan_due)
     }
 
     /// Runs until a failure that needs an operator.
@@ -192,6 +216,7 @@ impl BucketMirror {
                         start.absent = start.absent.max(absent);
                     }
                 }
+                self.created.begin_scan();
                 scan.spawn(self.clone().scan());
             }
             while batches.len() < BATCHES {
@@ -341,6 +366,9 @@ impl BucketMirror {
                 }
                 Err(failure) => failed.push((key, failure)),
             }
+        }
+        if let Err(failure) = self.note_created(&writes) {
+            failed.extend(writes.drain(..).map(|it| (it.entry.key, failure.clone())));
         }
         let written = self.copier.write(&writes).await;
         for ((written, Wanted { entry, found, .. }), digest) in

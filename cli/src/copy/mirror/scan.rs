@@ -16,7 +16,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use futures_util::future::{join, join_all};
-use kvorum_protocol::message::KeyDigest;
+use kvorum_protocol::message::{KeyDigest, KeyState};
 use kvorum_protocol::{Key, MergeRule};
 use tokio::time::sleep;
 
@@ -29,7 +29,7 @@ use crate::copy::scan::{Batch, RETRY_PAUSE, Scan, expires_soon, has_value, lower
 use crate::keys::in_flight::InFlight;
 use crate::terminal::exit_code::ExitCode;
 use crate::terminal::failure::{Failure, Outcome};
-use crate::terminal::files::{create_state, read_state, write_state};
+use crate::terminal::files::create_state;
 use crate::terminal::output::units;
 
 /// A scan's batch also ends after skipping this many keys, whose pairs it holds.
@@ -73,17 +73,34 @@ struct CopiedBatch {
 }
 
 /// How many of the target's keys a scan would delete.
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, Default)]
 struct Deletes {
     keys: usize,
     of: usize,
 }
 
 impl Deletes {
-    /// Reported writes are copied during a refused scan too. They must not make the same deletes look like a minority.
-    fn of_at_most(self, refused_of: Option<usize>) -> Deletes {
-        let of = refused_of.map_or(self.of, |refused_of| self.of.min(refused_of).max(self.keys));
-        Deletes { of, ..self }
+    fn are_most(self) -> bool {
+        self.keys * 2 > self.of
+    }
+}
+
+/// The guard's two counts. Either of them can stop the mirror.
+#[derive(Default)]
+struct Counts {
+    all: Deletes,
+    /// Without the keys that were [created](super::created) since a scan last passed the guard.
+    older: Deletes,
+}
+
+impl Counts {
+    fn add(&mut self, is_deleted: bool, is_created: bool) {
+        self.all.keys += usize::from(is_deleted);
+        self.all.of += 1;
+        if !is_created {
+            self.older.keys += usize::from(is_deleted);
+            self.older.of += 1;
+        }
     }
 }
 
@@ -103,19 +120,18 @@ impl BucketMirror {
         self.clone().replace_lost_copies(began).await;
         let unwritable = |error| Failure::file("write", &self.pairs, &error);
         let mut found = self.compare(follows_loss).await.map_err(unwritable)?;
-        let refusal = self.pairs.with_extension("refused");
-        let earlier = read_state(&refusal)?.and_then(|it| String::from_utf8(it).ok()?.parse().ok());
         let at_worst = Deletes { keys: found.extra.len(), of: found.extra.len() };
         let is_guarded = !self.overwrite && !self.only_compares;
         if is_guarded && self.are_too_many(at_worst).await {
-            let deletes = self.count_deletes(&mut found).await.map_err(unwritable)?;
-            let deletes = deletes.of_at_most(earlier);
-            if self.are_too_many(deletes).await {
-                write_state(&refusal, deletes.of.to_string().as_bytes())?;
-                return Err(self.refusal(deletes, self.guard.loss(&disks)));
+            let is_created = self.created.read()?;
+            let counts = self.count_deletes(&mut found, is_created).await.map_err(unwritable)?;
+            for deletes in [counts.all, counts.older] {
+                if self.are_too_many(deletes).await {
+                    return Err(self.refusal(deletes, self.guard.loss(&disks)));
+                }
             }
         }
-        self.note_passed_guard();
+        self.note_passed_guard()?;
         self.copy_missing(&mut found.missing).await.map_err(unwritable)?;
         let mut deletes = InFlight::new();
         for keys in found.extra.batches().map_err(unwritable)? {
@@ -123,9 +139,6 @@ impl BucketMirror {
             deletes.begin(Batch::<Key>::new().weight(), delete).await;
         }
         while deletes.next().await.is_some() {}
-        if earlier.is_some() {
-            fs::remove_file(&refusal).map_err(unwritable)?;
-        }
         self.status.end_scan(bucket);
         if self.overwrite {
             self.guard.accept(&disks)?;
@@ -143,8 +156,8 @@ impl BucketMirror {
     }
 
     async fn are_too_many(&self, deletes: Deletes) -> bool {
-        let are_most = deletes.keys * 2 > deletes.of;
-        are_most && (deletes.keys >= GUARDED_DELETES || self.source.cluster_looks_empty().await)
+        deletes.are_most()
+            && (deletes.keys >= GUARDED_DELETES || self.source.cluster_looks_empty().await)
     }
 
     fn refusal(&self, deletes: Deletes, loss: Loss) -> Failure {
@@ -347,39 +360,45 @@ impl BucketMirror {
         pairs
     }
 
-    /// Counts the keys that have a value only in the target, without those whose deletion or creation the source has reported during the
-    /// scan. The total omits the keys that have only delete markers, or expire soon.
-    async fn count_deletes(&self, found: &mut FoundKeys) -> io::Result<Deletes> {
+    /// Counts the keys that have a value only in the target, without those whose deletion the source has reported during the scan. The
+    /// totals omit the keys that have only delete markers, or expire soon.
+    async fn count_deletes(
+        &self,
+        found: &mut FoundKeys,
+        is_created: impl Fn(&Key) -> bool,
+    ) -> io::Result<Counts> {
         let listed_ms = self.changes.now_ms();
         while self.changes.queue().read_through_ms() <= listed_ms {
             sleep(RETRY_PAUSE).await;
         }
         let target = &self.copier.target.range;
-        let mut deletes = Deletes { keys: 0, of: 0 };
+        let is_lasting = |state: &KeyState| {
+            has_value(&state.versions) && !expires_soon(&state.versions, target.client.time_ms())
+        };
+        let mut counts = Counts::default();
         for keys in found.extra.batches()? {
             let keys = keys?;
             let (ours, theirs) = join(self.source.read(&keys), target.read(&keys)).await;
-            for (ours, theirs) in ours.into_iter().zip(theirs) {
+            for (key, (ours, theirs)) in keys.iter().zip(ours.into_iter().zip(theirs)) {
                 match theirs {
-                    _ if ours.is_ok_and(|it| has_value(&it.versions)) => deletes.of += 1,
-                    Ok(state) if !has_value(&state.versions) => {}
-                    Ok(state) if expires_soon(&state.versions, target.client.time_ms()) => {}
+                    Ok(state) if !is_lasting(&state) => {}
                     // A key that cannot be read counts too, so that the guard errs towards stopping.
-                    _ => (deletes.keys, deletes.of) = (deletes.keys + 1, deletes.of + 1),
+                    _ => counts.add(!ours.is_ok_and(|it| has_value(&it.versions)), is_created(key)),
                 }
             }
         }
         for keys in found.shared.batches()? {
-            // Once the deletes are no majority, the exact total does not matter.
-            if deletes.of >= 2 * deletes.keys {
+            // Once the deletes are no majority, the exact totals do not matter.
+            if !counts.all.are_most() && !counts.older.are_most() {
                 break;
             }
-            let now_ms = target.client.time_ms();
-            let states = target.read(&keys?).await.into_iter().flatten();
-            let lasting =
-                states.filter(|it| has_value(&it.versions) && !expires_soon(&it.versions, now_ms));
-            deletes.of += lasting.count();
+            let keys = keys?;
+            for (key, state) in keys.iter().zip(target.read(&keys).await) {
+                if state.is_ok_and(|it| is_lasting(&it)) {
+                    counts.add(false, is_created(key));
+                }
+            }
         }
-        Ok(deletes)
+        Ok(counts)
     }
 }

@@ -4,7 +4,7 @@
 //! of the target that were read as equal. A damaged pair matches nothing, so it only causes a read. `BUCKET.generation` has the generation of the
 //! source's bucket that the target's is a copy of, and `BUCKET.target` that of the copy. `BUCKET.disks` has the ids of the source's disks
 //! that have the bucket's keys, and `BUCKET.catalog-disks` of those that have its settings. `BUCKET.target-disks` has the target's.
-//! `BUCKET.refused` has the number of the target's keys when a scan last refused to delete most of them.
+//! `BUCKET.created` has the keys that were [created](super::created) in the target before a scan had counted its deletes.
 //! `BUCKET.absent` exists once the operator has accepted that the source may have lost the bucket.
 
 use std::collections::BTreeSet;
@@ -185,7 +185,7 @@ fn bucket_files(directory: &Path) -> io::Result<Vec<PathBuf>> {
         "disks",
         "catalog-disks",
         "target-disks",
-        "refused",
+        "created",
         "absent",
     ];
     let mut files = Vec::new();
@@ -203,7 +203,7 @@ fn generation_text(bucket: &BucketName) -> Vec<u8> {
     bucket.generation().unwrap_or(0).to_string().into_bytes()
 }
 
-fn remove_if_present(file: &Path) -> Outcome<()> {
+pub(super) fn remove_if_present(file: &Path) -> Outcome<()> {
     match fs::remove_file(file) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => {
             Err(Failure::file("remove", file, &error))

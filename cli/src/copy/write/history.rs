@@ -42,12 +42,12 @@ impl<'v> Plan<'v> {
         self.removals.last().is_some_and(|it| it.dot == newest.dot)
     }
 
-    /// Whether it does more than add versions. An insertion changes the newest version's revision, which applications may know if that
-    /// version is the original and no copy.
+    /// Whether it does more than add newer versions, or complete an interrupted copy.
     fn changes_existing(&self, wanted_newest: &Value) -> bool {
-        let moves_original = self.kept_newest.is_some_and(|it| it.dot == wanted_newest.dot);
+        let alters_history =
+            self.kept_newest.is_some_and(|it| !may_be_incomplete_copy(it, wanted_newest));
         let removes_intact = self.removals.iter().any(|it| !it.is_known_lost());
-        moves_original || removes_intact || !self.retags.is_empty() || !self.moved.is_empty()
+        alters_history || removes_intact || !self.retags.is_empty() || !self.moved.is_empty()
     }
 
     /// Adds a version of the target to the appends, if it was written between two of them. The older one would otherwise end above it.
@@ -84,6 +84,13 @@ struct Remaining<'v> {
     removals: Vec<&'v Value>,
     /// The target's newest version, until another one is added above it.
     newest: Option<Dot>,
+}
+
+/// Whether an interrupted copy may be why versions are missing beneath the target's newest one. `same` is that version in the source.
+///
+/// Otherwise they were removed on purpose. An insertion would also change the revision of an original, which applications may know.
+fn may_be_incomplete_copy(newest: &Value, same: &Value) -> bool {
+    newest.dot != same.dot && !newest.follows_removed
 }
 
 fn revision_of(found: &Value) -> u64 {
@@ -174,8 +181,7 @@ impl KeyWrite<'_> {
         let [newest, beneath, ..] = found else { return Ok(false) };
         let Some(newer) = self.newer_than(wanted, newest, found).await? else { return Ok(false) };
         let (same, older) = (wanted[newer.len()], &wanted[newer.len() + 1..]);
-        // An insertion changes the newest version's revision, which applications may know if that is the original.
-        if same.dot == newest.dot || newest.is_marker {
+        if !may_be_incomplete_copy(newest, same) || newest.is_marker {
             return Ok(false);
         }
         let insertions = self.newer_than(older, beneath, found).await?.unwrap_or_default();

@@ -86,6 +86,8 @@ pub(crate) struct Value {
     pub(super) about: About,
     pub(super) is_null: bool,
     pub(super) is_marker: bool,
+    /// See [`KeyVersion::follows_removed`].
+    pub(super) follows_removed: bool,
     /// Its name in the cluster that it was read from. A file has none.
     pub(super) dot: Option<Dot>,
 }
@@ -118,6 +120,7 @@ impl Value {
             about,
             is_null: true,
             is_marker: false,
+            follows_removed: false,
             dot: None,
         }
     }
@@ -144,6 +147,7 @@ impl Value {
             about: value.about.clone(),
             is_null: version.is_null,
             is_marker: version.is_marker,
+            follows_removed: version.follows_removed,
             dot: Some(value.dot),
         }
     }

@@ -1735,6 +1735,8 @@ class KeyVersion(Generic[Data]):
     is_marker: bool
     added_ms: int = 0
     """When it was added to this cluster, by its writer's clock, or 0."""
+    follows_removed: bool = False
+    """A client has removed a version that came directly before it."""
 
     @property
     def revision(self) -> int:

@@ -354,6 +354,7 @@ fn history(chosen: &Chosen) -> impl Iterator<Item = KeyVersion> {
             is_null,
             is_marker,
             added_ms: version.1.operation.time_us() / 1_000,
+            follows_removed: !version.1.superseded.is_empty(),
         },
     )
 }
