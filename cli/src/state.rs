@@ -4,6 +4,7 @@ pub(crate) mod classes;
 pub(crate) mod cost;
 pub(crate) mod health;
 pub(crate) mod large_values;
+pub(crate) mod long_histories;
 pub(crate) mod machines;
 pub(crate) mod metrics;
 pub(crate) mod progress;

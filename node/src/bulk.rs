@@ -24,9 +24,10 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use kvorum_protocol::message::{
-    ArgumentKind, Features, GetRange, LargeValueStatus, LimitKind, PlacePart, Placed, Repair,
-    RepairTarget, Request, RequestError, Response, ValueCount,
+    ArgumentKind, Features, GetRange, LargeValueStatus, LimitKind, PartHolders, PlacePart, Placed,
+    Repair, RepairTarget, Request, RequestError, Response, ValueCount,
 };
+use kvorum_protocol::version::ArchiveId;
 use kvorum_protocol::{Actor, PartPlace, RecordKey, limits as bounds};
 use kvorum_ring::{KeyHash, NodeId, PartitionId};
 use kvorum_store::limits::{SCRUB_BYTES_PER_S, SCRUB_EVERY_MS};
@@ -187,6 +188,7 @@ pub enum BulkInput {
 
 /// An action that the caller has to carry out.
 #[derive(Clone, Debug)]
+#[expect(clippy::large_enum_variant, reason = "a box would allocate for every response")]
 pub enum BulkEffect {
     /// Answer a client.
     Reply {
@@ -880,6 +882,10 @@ impl Bulk {
     /// Checks a request and starts its task.
     fn begin(&mut self, now: Now, from: Origin, request: Request) -> Result<(), RequestError> {
         let deadline_ms = request.options().map_or(0, |options| options.deadline_ms);
+        if let Some(outcome) = for_archived_contents(&request) {
+            self.answer_to(now, from, outcome?);
+            return Ok(());
+        }
         let (task, bytes): (Box<dyn Task>, usize) = match request {
             Request::PlacePart(place) => return self.place_part(now, from, &place),
             Request::PutPiece(piece) => {
@@ -1099,6 +1105,18 @@ fn check_parts(parts: usize) -> Result<(), RequestError> {
         0 => Err(INVALID),
         1..=bounds::PARTS => Ok(()),
         _ => Err(RequestError::TooLarge { what: LimitKind::Parts, size, limit }),
+    }
+}
+
+/// The outcome of a request for a part that stands for archived contents. They have no fragments, and the engine reads them.
+fn for_archived_contents(request: &Request) -> Option<Result<Outcome, RequestError>> {
+    match request {
+        Request::LocatePart(locate) => ArchiveId::of_part(locate.upload, &locate.part).map(|_| {
+            Ok(Outcome::Answer(Response::PartHolders(PartHolders { holders: Vec::new() })))
+        }),
+        Request::GetRange(range) => ArchiveId::of_part(range.upload, &range.part)
+            .map(|_| check_range(range).map(|()| Outcome::Pass(request.clone()))),
+        _ => None,
     }
 }
 

@@ -20,7 +20,7 @@ use std::sync::Arc;
 
 use kvorum_protocol::codec::{DecodeError, Reader, Wire, Writer};
 use kvorum_protocol::message::BucketRevision;
-use kvorum_protocol::{BucketName, BucketSettings, TokenId, wire_enum, wire_struct};
+use kvorum_protocol::{BucketName, BucketSettings, MergeRule, TokenId, wire_enum, wire_struct};
 use kvorum_ring::ClassId;
 
 use crate::limits;
@@ -293,6 +293,9 @@ impl Catalog {
             while names.next_if(|held| *held < name).is_some() {}
             if names.peek() != Some(&name) && self.has_removed(name) {
                 removed.push((name.clone(), settings.class));
+                if settings.rule == MergeRule::Consensus {
+                    removed.push((name.archive(), settings.class));
+                }
             }
         }
         removed
@@ -300,12 +303,14 @@ impl Catalog {
 
     /// Whether records under this name belong to a bucket that has been removed. That is final. A later generation is merely unknown.
     pub fn has_removed(&self, stored: &BucketName) -> bool {
+        let stored = &*stored.in_catalog();
         let known = self.first_generation..=self.position.revision;
         !self.buckets.contains_key(stored) && known.contains(&stored.generation().unwrap_or(0))
     }
 
     /// Whether records under this name belong to a lost catalog, which the operator has replaced with this one.
     pub fn is_of_lost_catalog(&self, stored: &BucketName) -> bool {
+        let stored = &*stored.in_catalog();
         let has_replaced_one = self.first_generation > 1;
         has_replaced_one
             && !self.buckets.contains_key(stored)

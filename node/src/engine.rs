@@ -12,7 +12,7 @@
 //! | `request` | coordinates puts, gets and listings; start reading at `request/put.rs` |
 //! | `replica` | serves the reads and writes of other coordinators |
 //! | `sync` | read repair, hinted handoff, anti-entropy, rebuild, rebalancing and repair |
-//! | `gc` | garbage collection of tombstones and uploads |
+//! | `gc` | garbage collection of tombstones, uploads and archived contents |
 //! | `epochs` | agrees on layout changes by Paxos |
 //! | `catalog` | changes buckets and tokens by the same Paxos |
 //! | `cluster` | preference lists, quorums, and the health and clocks of peers |
@@ -58,6 +58,7 @@ use crate::engine::cluster::clocks::Clocks;
 use crate::engine::cluster::peers::Peers;
 use crate::engine::epochs::Epochs;
 use crate::engine::gc::abandoned_uploads::Abandoned;
+use crate::engine::gc::archive::ArchiveGc;
 use crate::engine::gc::tombstones::TombstoneGc;
 use crate::engine::gc::tombstones::participant::SettleQueue;
 use crate::engine::gc::upload_state::Undecided;
@@ -115,6 +116,7 @@ pub struct Engine {
     tombstone_gc: TombstoneGc,
     undecided: Undecided,
     abandoned: Abandoned,
+    archive_gc: ArchiveGc,
     settle_queue: SettleQueue,
     events: Events,
     /// Injects planted bugs into inputs and effects.
@@ -154,6 +156,7 @@ impl Engine {
             tombstone_gc: TombstoneGc::new(&options),
             undecided: Undecided::default(),
             abandoned: Abandoned::new(options.abandoned_every_ms),
+            archive_gc: ArchiveGc::default(),
             settle_queue: SettleQueue::default(),
             events: Events::new(options.events),
             edge: Edge::new(options.planted),
@@ -232,6 +235,7 @@ impl Engine {
             self.start_rebuild_walks(now);
             self.start_tombstone_gc(now);
             self.start_upload_cleanup(now);
+            self.start_archive_gc(now);
             self.start_rebalancing(now);
             self.start_change_check(now);
         }
@@ -303,7 +307,12 @@ impl Engine {
     pub fn next_deadline(&self) -> Option<u64> {
         let upkeep_ns = self.scheduler.upkeep_until_ns(self.upkeep);
         let own = [self.anti_entropy.next_ns(), self.damaged.next_ns(), self.rebuild.next_ns()];
-        let rare = [self.tombstone_gc.next_ns(), self.abandoned.next_ns(), upkeep_ns];
+        let rare = [
+            self.tombstone_gc.next_ns(),
+            self.abandoned.next_ns(),
+            self.archive_gc.next_ns(),
+            upkeep_ns,
+        ];
         let changing = [self.epochs.next_ns(), self.rebalancing.next_ns(), self.catalog.next_ns()];
         let own = own.into_iter().chain(rare).chain(changing).flatten();
         own.filter(|_| !self.stopped).chain(self.deadlines.next_ns()).min()
@@ -699,6 +708,7 @@ impl Engine {
                 self.tombstone_gc.promises.lose();
                 self.handle_damage(now, &notice);
             }
+            StoreEvent::ArchivedVersionRemoved { key, id } => self.archive_gc.note(now, key, id),
             StoreEvent::HintReadable { targets } => {
                 targets.into_iter().for_each(|target| self.deliver_hints(now, target));
             }

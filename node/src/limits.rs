@@ -537,3 +537,15 @@ pub const STRAYS_REST_MS: u64 = 1_000;
 
 /// A disk counts as hung once one batch of writes has taken this long, in milliseconds. By then the default deadline of its writes is over.
 pub const HUNG_DISK_MS: u64 = 10_000;
+
+/// The requests that one machine has in flight for the archived versions of a key.
+pub const ARCHIVE_REQUESTS: usize = 32;
+
+/// The same for a client's read. A backup reads hundreds of keys at once, which must stay below [`MAX_REQUESTS`].
+pub const ARCHIVE_READS: usize = 2;
+
+/// How long the notices of removed versions accumulate. The removal is then normally chosen, and one read covers several.
+pub const ARCHIVE_NOTICE_MS: u64 = 1_000;
+
+/// The notices that wait for archive GC. The daily sweep finds the contents of further ones.
+pub const ARCHIVE_NOTICES: usize = 65_536;

@@ -716,6 +716,9 @@ pub enum Invalid {
     /// A list of operation ids must be a multiple of 16 bytes. A list of superseded ids holds at most eight.
     #[error("not a list of operation ids")]
     OperationIds,
+    /// The archived versions of a set must belong to a `consensus` record, and be within the limits.
+    #[error("not a list of archived versions")]
+    Archived,
     /// A CRDT state is inconsistent: see [`State`](crate::mergeable::State).
     #[error("not a valid CRDT state")]
     State,

@@ -9,7 +9,7 @@ use std::fmt;
 use std::str::FromStr;
 
 use bytes::Bytes;
-use kvorum_ring::hash::GENERATION_MARK;
+use kvorum_ring::hash::{ARCHIVE_GENERATIONS, GENERATION_MARK};
 use kvorum_ring::{ClassId, KeyHash, NodeId, PartitionCount, PartitionId};
 
 use crate::codec::{DecodeError, Invalid, Reader, Surplus, Wire, Writer};
@@ -65,6 +65,27 @@ impl BucketName {
     /// The generation, if the name has one.
     pub fn generation(&self) -> Option<u64> {
         parse_generation(&self.0[self.mark()? + 1..])
+    }
+
+    /// The name under which the contents of this bucket's old versions are stored. Clients cannot use it.
+    ///
+    /// It has the form of a generation, so that earlier releases can decode it in a report.
+    pub fn archive(&self) -> BucketName {
+        self.with_generation(self.generation().unwrap_or(0).saturating_add(ARCHIVE_GENERATIONS))
+    }
+
+    /// Whether this is the name of an [archive](BucketName::archive).
+    pub fn is_archive(&self) -> bool {
+        self.generation() >= Some(ARCHIVE_GENERATIONS)
+    }
+
+    /// The name of the bucket in the catalog: this one, unless it is an [archive](BucketName::archive).
+    pub fn in_catalog(&self) -> Cow<'_, BucketName> {
+        match self.generation().and_then(|it| it.checked_sub(ARCHIVE_GENERATIONS)) {
+            Some(0) => self.plain(),
+            Some(generation) => Cow::Owned(self.with_generation(generation)),
+            None => Cow::Borrowed(self),
+        }
     }
 
     /// Whether two names are equal apart from their generations.

@@ -55,11 +55,24 @@ pub const CONSENSUS_OPERATIONS: usize = 16;
 /// Open uploads of one key in a `consensus` bucket. Every write of the key carries all of them.
 pub const CONSENSUS_UPLOADS: usize = 1_000;
 
-/// Versions of one key in a bucket with versioning, or [`SIBLING_BYTES`] in its record. Every write of the key carries all of them.
+/// Versions of one key in a bucket with versioning, or [`SIBLING_BYTES`] in its record. Every write of the key carries their metadata.
 pub const VERSIONS: usize = 1_000;
 
-/// A version up to this size is stored in its record even if that already holds [`INLINE_VALUE_BYTES`]. An upload would cost six files.
+/// Without an archive, a version up to this size is stored in its record even if that already holds [`INLINE_VALUE_BYTES`]. An upload would
+/// cost six files.
 pub const ALWAYS_INLINE_BYTES: usize = 1_024;
+
+/// The contents of old versions that a record keeps before a put archives them. Archiving small ones together saves round trips.
+pub const KEPT_HISTORY_BYTES: usize = 8 * 1024;
+
+/// Contents up to this size are never archived. A record of their own, with its index entry, would be larger.
+pub const ALWAYS_KEPT_BYTES: usize = 128;
+
+/// The state of a key includes archived values up to this size, so that [`VERSIONS`] of them fit. Larger ones appear as large values.
+pub const LOADED_VERSION_BYTES: usize = 4 * 1024;
+
+/// The values, manifests and metadata in the state of a key. With their framing, they fit into [`CLIENT_FRAME_BYTES`].
+pub const STATE_BYTES: usize = 12 * 1024 * 1024;
 
 /// How far the time in an operation id may be ahead of cluster time, in milliseconds. It is below the grace period of tombstones, so a
 /// client with a fast clock affects only the keys that it writes.

@@ -31,9 +31,10 @@ pub use change::{
 };
 pub use cluster::{
     CorruptKey, DepartedNode, DiskFault, DiskRoom, HintsAsk, HintsDone, LayoutHash, LayoutLabel,
-    LogStatus, NodeStatus, PeerStatus, ReclaimState, Repair, RepairDone, RepairHolding,
-    RepairTarget, RepairedOwner, RepairedValue, StatusDone, TargetHints, Task, TaskKind, TaskState,
-    TaskStatus, TasksAsk, TasksDone, TombstonesDone, TopologyDone, TopologyNode, WaitingTombstones,
+    LogStatus, LongHistories, LongHistory, NodeStatus, PeerStatus, ReclaimState, Repair,
+    RepairDone, RepairHolding, RepairTarget, RepairedOwner, RepairedValue, StatusDone, TargetHints,
+    Task, TaskKind, TaskState, TaskStatus, TasksAsk, TasksDone, TombstonesDone, TopologyDone,
+    TopologyNode, WaitingTombstones,
 };
 pub use error::{
     ArgumentKind, ErrorClass, LimitKind, OwnerCause, OwnerFailure, RequestError, Retry,

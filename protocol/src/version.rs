@@ -11,16 +11,19 @@
 //!
 //! This module uses no randomness, wall clock or node id. [`choose_actor`] decides when a node may reuse an actor.
 
+mod archive;
 mod clock;
 mod conditional;
 mod consensus;
 mod history;
 mod mint;
+mod packed;
 mod set;
 mod upload;
 
 pub(crate) use mint::Content;
 
+pub use archive::{ArchiveId, Archived, ArchivedManifest};
 pub use clock::{Actor, Clock, Dot, OperationId};
 pub use conditional::{ConditionalWrite, Decision};
 pub use consensus::{Agreement, Ballot, Floor};
@@ -28,6 +31,7 @@ pub use history::{HistoryEntry, VersionEdit, Versioning};
 pub use mint::{
     Change, Mark, MintRefusal, Minted, Replaces, Run, Stamping, choose_actor, mark_after_merge,
 };
+pub use packed::{PackedRest, PackedText, PackedVersion};
 pub use set::{
     Deletion, EncodedSet, Found, LiveDigest, SetDigest, SupersededIds, Version, VersionSet,
 };

@@ -169,7 +169,8 @@ impl ChangeQueue {
         self.len() == 0
     }
 
-    fn polled_ms(&self) -> u64 {
+    /// The time through which the most current node has reported its changes.
+    pub fn polled_ms(&self) -> u64 {
         self.nodes.values().map(|it| it.through_ms).max().unwrap_or(0)
     }
 

@@ -21,15 +21,33 @@ const GATHERED_BYTES: usize = 192;
 /// Separates a bucket's name from its generation, as in `photos#17`. It sorts below every character of a name.
 pub const GENERATION_MARK: u8 = b'#';
 
+/// Generations from this one on name a bucket's archive of old versions.
+pub const ARCHIVE_GENERATIONS: u64 = 10u64.pow(ARCHIVE_DIGITS - 1);
+const ARCHIVE_DIGITS: u32 = 19;
+
+/// A key in an archive is the key of the version, followed by this many bytes.
+pub const ARCHIVE_SUFFIX_BYTES: usize = 16;
+
 impl KeyHash {
     /// Hashes (length of the bucket's name as one byte, bucket, key). The length keeps (`a`, `bc`) and (`ab`, `c`)
     /// apart. A [generation](GENERATION_MARK) is not hashed, so clients can route a key without knowing it.
+    ///
+    /// A key in an archive shares the upper half of its hash, and so its partition, with the key of its version.
     ///
     /// # Panics
     /// When the bucket's name is longer than 255 bytes, which the name's own type rules out.
     pub fn of(bucket: &[u8], key: &[u8]) -> KeyHash {
         let mark = bucket.iter().position(|byte| *byte == GENERATION_MARK);
-        let bucket = &bucket[..mark.unwrap_or(bucket.len())];
+        let (plain, generation) = bucket.split_at(mark.unwrap_or(bucket.len()));
+        if generation.len() <= ARCHIVE_DIGITS as usize {
+            return KeyHash::of_parts(plain, key);
+        }
+        let version_key = &key[..key.len().saturating_sub(ARCHIVE_SUFFIX_BYTES)];
+        let upper = KeyHash::of_parts(plain, version_key).0 >> 64 << 64;
+        KeyHash(upper | KeyHash::of_parts(bucket, key).0 >> 64)
+    }
+
+    fn of_parts(bucket: &[u8], key: &[u8]) -> KeyHash {
         let length = u8::try_from(bucket.len()).expect("a bucket name is at most 255 bytes long");
         let total = 1 + bucket.len() + key.len();
         let hash = if total <= GATHERED_BYTES {

@@ -11,6 +11,8 @@
 //! | `keys` | puts, gets and deletes |
 //! | `default_bucket` | requests that only a node which serves may get |
 //! | `versions` | follows when versioning is enabled, and checks that versions survive |
+//! | `histories` | clients of keys with long histories |
+//! | `archive` | follows the archived contents of their old versions through the stores |
 //! | `deletions` | follows the deletions of buckets: what their clients were told, and which writes they must notice |
 //! | `admin` | requests about buckets, tokens and members |
 //! | `gossip` | models the cluster metadata: revocations, and the buckets of an earlier release |
@@ -20,10 +22,12 @@
 
 mod admin;
 mod adoptions;
+mod archive;
 mod default_bucket;
 mod deletions;
 mod ending;
 mod gossip;
+mod histories;
 mod keys;
 mod node;
 mod startup;
@@ -41,8 +45,10 @@ use kvorum_node::epoch::Epoch;
 use kvorum_protocol::{Request, Response};
 
 use self::admin::{Admin, AdminRequest};
+use self::archive::Archive;
 use self::deletions::Deletions;
 use self::ending::Ending;
+use self::histories::{Histories, HistoryRequest};
 use self::keys::{KeyRequest, Keys};
 use self::node::Node;
 use self::startup::StampedFacts;
@@ -123,6 +129,7 @@ enum Local {
 #[derive(Clone, Debug)]
 enum Asked {
     Key(KeyRequest),
+    History(HistoryRequest),
     DefaultBucket,
     Admin(AdminRequest),
 }
@@ -161,6 +168,10 @@ struct CatalogRun<'a> {
     requests: BTreeMap<u64, OpenRequest>,
     next_request: u64,
     keys: Keys,
+    histories: Histories,
+    archive: Archive,
+    /// Some layout has had a single member.
+    has_had_single_member: bool,
     /// When the first put to the bucket `default` was acknowledged.
     default_written_ns: Option<u64>,
     admin: Admin,
@@ -209,6 +220,9 @@ impl<'a> CatalogRun<'a> {
             requests: BTreeMap::new(),
             next_request: 0,
             keys: Keys::default(),
+            histories: Histories::default(),
+            archive: Archive::default(),
+            has_had_single_member: false,
             default_written_ns: None,
             admin: Admin::default(),
             deletions: Deletions::default(),
@@ -313,6 +327,7 @@ impl<'a> CatalogRun<'a> {
         self.log(Some(open.node), || format!("response {request_id}: {response:?}"));
         let checked = match &open.asked {
             Asked::Key(request) => self.receive_for_key(&open, *request, response.as_ref()),
+            Asked::History(request) => self.receive_for_history(&open, *request, response),
             Asked::DefaultBucket => self.receive_for_default_bucket(&open, response.as_ref()),
             Asked::Admin(request) => self.receive_for_admin(&open, request, response),
         };

@@ -14,6 +14,7 @@ use serde::{Deserialize, Serialize};
 
 pub use catalog::{
     CatalogEvent, CatalogKey, CatalogMoment, CatalogPlan, CatalogStep, CatalogTrigger,
+    HISTORY_BUCKET, HistoryAction,
 };
 pub use changes::{Moment, Move, Operator, Step, Trigger};
 pub use timing::{Placement, Probe, Timing};

@@ -341,6 +341,12 @@ rare_states! {
     CatalogWiped: 50,
     /// A cluster with a catalog lost its majority.
     CatalogRecovered: 100,
+    /// A record dropped the contents of an old version.
+    VersionArchived: 50,
+    /// An archived version became the current one.
+    ArchivedVersionCurrent: 100,
+    /// A client read archived contents whose version had been removed meanwhile.
+    ArchivedVersionRemovedDuringRead: 200,
 }
 
 impl Rare {

@@ -67,6 +67,8 @@ pub enum Property {
     P33,
     /// A write obeys the acknowledged settings of its bucket, survives a deletion of the bucket, and never appears in a later bucket.
     P34,
+    /// Every version keeps its contents until a client removes it, and the archive then frees them.
+    P35,
     /// The code did not panic.
     Crash,
 }
@@ -137,6 +139,7 @@ impl Property {
             Self::P31 => "cluster metadata converges",
             Self::P33 => "buckets and tokens are linearizable",
             Self::P34 => "writes obey the changes of their bucket",
+            Self::P35 => "old versions keep their contents",
             Self::Crash => "no node crashes by itself",
         }
     }
@@ -172,7 +175,8 @@ impl Property {
             | Self::P30
             | Self::P31
             | Self::P33
-            | Self::P34 => FailureClass::Safety,
+            | Self::P34
+            | Self::P35 => FailureClass::Safety,
         }
     }
 }

@@ -681,6 +681,7 @@ impl World {
             StoreEvent::HintDropped { .. } => (18, 0),
             StoreEvent::HintReadable { .. } => (19, 0),
             StoreEvent::LargeValueReplaced { upload, .. } => (42, upload.0),
+            StoreEvent::ArchivedVersionRemoved { .. } => (43, 0),
         };
         self.digest_place(number, kind);
         self.trace.hash.word(token);

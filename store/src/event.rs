@@ -3,7 +3,7 @@
 use kvorum_antientropy::{LEAVES, Sum};
 use kvorum_protocol::mergeable::OperationRefusal;
 use kvorum_protocol::message::RecentPage;
-use kvorum_protocol::version::Decision;
+use kvorum_protocol::version::{ArchiveId, Decision};
 use kvorum_protocol::{Actor, Clock, Dot, EncodedSet, RecordKey, Run, SetDigest};
 use kvorum_ring::{ClassId, KeyHash, NodeId, PartitionId};
 
@@ -216,6 +216,13 @@ pub enum StoreEvent {
         /// The partitions of its parts.
         partitions: Vec<PartitionId>,
     },
+    /// A write has removed an archived version from an owned record. Like [`StoreEvent::LargeValueReplaced`], this proves nothing.
+    ArchivedVersionRemoved {
+        /// The version's key.
+        key: RecordKey,
+        /// The version.
+        id: ArchiveId,
+    },
     /// An append or a sync failed. The node must stop: no event follows, and requests are ignored.
     Poisoned {
         /// What failed.
@@ -270,6 +277,7 @@ impl StoreEvent {
             | StoreEvent::HintDropped { .. }
             | StoreEvent::HintReadable { .. }
             | StoreEvent::LargeValueReplaced { .. }
+            | StoreEvent::ArchivedVersionRemoved { .. }
             | StoreEvent::Poisoned { .. }
             | StoreEvent::Damage(_)
             | StoreEvent::Closed => None,

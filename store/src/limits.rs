@@ -280,6 +280,9 @@ pub const SPENT_ENTRIES: usize = 8;
 /// Maximum tracked records with oversized vector clocks. Others are found at their next write.
 pub const OVERGROWN_RECORDS: usize = 4_096;
 
+/// Maximum tracked keys near the limit of their versions. Others are found at their next write.
+pub const LONG_HISTORIES: usize = 100;
+
 /// Maximum pieces in one part of a large value: 512 MiB at 4 MiB per piece. Their hashes fit into one block of a fragment's file.
 pub const FRAGMENT_PIECES: u32 = 128;
 

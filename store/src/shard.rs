@@ -19,6 +19,7 @@ mod hints;
 mod inspect;
 mod lists;
 mod loads;
+mod long_histories;
 mod purge;
 mod read_errors;
 mod recent;
@@ -31,6 +32,7 @@ pub(crate) mod trees;
 mod vote;
 mod write;
 
+use std::collections::BTreeMap;
 use std::collections::VecDeque;
 
 use kvorum_protocol::{RecordKey, Run, Space as KeySpace};
@@ -128,6 +130,7 @@ pub struct Shard {
     upkeep: Upkeep,
     trees: Trees,
     tombstones: Tombstones,
+    long_histories: BTreeMap<RecordKey, u32>,
     sum: EntrySum,
     /// The memory that the index takes.
     index_bytes: u64,
@@ -208,6 +211,7 @@ impl Shard {
             upkeep: Upkeep::default(),
             trees: recovered.trees,
             tombstones: Tombstones::default(),
+            long_histories: BTreeMap::new(),
             sum: recovered.sum,
             index_bytes: recovered.index_bytes,
             inventory_bytes: 0,
@@ -315,7 +319,7 @@ impl Shard {
             StoreRequest::Inspect { token, key } => self.inspect(token, slot, &key, true),
             StoreRequest::Remove { token, key } => {
                 // The records of a deleted bucket may still have expired values.
-                self.report_replaced_large_values(slot, None);
+                self.report_replaced_contents(slot, None);
                 self.remove(Some(token), slot, &key);
             }
             StoreRequest::Collect { token, key, what } => {

@@ -396,6 +396,7 @@ def test_names_and_settings_that_would_misplace_a_backup_are_refused(cluster):
         {"AWS_ACCESS_KEY_ID": "id\r"},
         {"AWS_SECRET_ACCESS_KEY": ""},
         {"AWS_READ_TIMEOUT": "500000000000y"},
+        {"AWS_TIMEOUT": "18446744073709551615s 1000ms"},
     ):
         site.kv("backup", "create", "s3://acme/kv", exits=2, **keys | wrong)
     site.kv("backup", "create", "s3://acme?region=eu-west-1", exits=2, **keys)
@@ -598,20 +599,45 @@ def test_a_restore_that_keeps_adds_newer_versions_and_leaves_the_revision_of_an_
     assert site.doc("get", "trimmed", "-b", "docs")["revision"] == revisions["trimmed"][2]
 
 
-def test_a_restore_that_keeps_completes_an_interrupted_history(cluster):
+@pytest.mark.parametrize("is_deleted", [False, True])
+@pytest.mark.parametrize("has_grown", [False, True])
+def test_a_restore_that_keeps_completes_an_interrupted_history(cluster, is_deleted, has_grown):
+    site = cluster(1)
+    for name in "docs", "copy":
+        site.kv("bucket", "create", name, "--rule", "consensus", "--versioning", "enabled")
+    docs, copy = (site.connect().bucket(name, text=True) for name in ("docs", "copy"))
+    for number in range(500):
+        docs.put("plan", str(number))
+    if is_deleted:
+        site.kv("delete", "plan", "-b", "docs")
+    site.kv("backup", "create", "repo")
+    restore = "restore", "repo", "-b", "docs", "--into", "copy", "--existing", "keep"
+    first = site.spawn(KV, *restore)
+    while len(copy.versions("plan")) < 2 and first.poll() is None:
+        pass
+    first.kill()
+    first.wait()
+    if has_grown:
+        docs.put("plan", "later")
+        for version in docs.versions("plan")[-100:]:
+            docs.delete_version("plan", version.revision)
+        site.kv("backup", "create", "repo")
+    site.kv(*restore)
+    theirs, ours = ([(it.is_marker, it.version.about) for it in keys.versions("plan")] for keys in (docs, copy))
+    assert ours[: len(theirs)] == theirs
+
+
+def test_a_restore_that_keeps_adds_nothing_to_a_complete_copy_of_a_trimmed_history(cluster):
     site = cluster(1)
     site.kv("bucket", "create", "docs", "--rule", "consensus", "--versioning", "enabled")
     restore = "restore", "repo", "-b", "docs", "--into", "copy", "--existing", "keep"
-    revisions = [int(site.kv("put", "plan", value, "-b", "docs")) for value in "1234567"]
+    revisions = [int(site.kv("put", "plan", value, "-b", "docs")) for value in "123"]
     site.kv("backup", "create", "repo")
-    # An interruption leaves the newest version, and lacks those beneath it. So does a restore of this second backup.
-    for revision in revisions[3:6]:
-        site.kv("versions", "delete", "plan", "-b", "docs", "--revision", revision)
+    site.kv("versions", "delete", "plan", "-b", "docs", "--revision", revisions[1])
     site.kv("backup", "create", "repo")
     site.kv(*restore)
-    assert site.history("plan", "copy") == [b"1", b"2", b"3", b"7"]
     site.kv(*restore, "--backup", 1)
-    assert site.history("plan", "copy") == [str(number).encode() for number in range(1, 8)]
+    assert site.history("plan", "copy") == [b"1", b"3"]
 
 
 @pytest.mark.parametrize("removed", [[1], [2, 1], [1, 2], [3, 1], [1, 2, 3]])

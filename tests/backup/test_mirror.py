@@ -355,6 +355,30 @@ def test_keys_that_were_copied_before_the_guard_do_not_hide_the_deletes_from_a_l
     assert len(list(copy.keys("old/"))) == 20
 
 
+def test_the_guard_holds_if_the_source_is_emptied_behind_a_running_scan(cluster):
+    source, target = cluster(1), cluster(1)
+    to = target.as_target()
+    source.kv("bucket", "create", "shop")
+    source.load("shop", [f"a/{number}" for number in range(20)])
+    source.kv("mirror", *to, "--once")
+    source.load("shop", [f"b/{number}" for number in range(40_000)])
+    # The copy of this change shows that the scan has passed the old keys.
+    source.kv("put", "a/1", "changed", "-b", "shop")
+    copy = target.connect().bucket("shop", text=True)
+    mirror = source.spawn(KV, "mirror", *to)
+    while [it.value for it in copy.get("a/1").versions] != ["changed"]:
+        time.sleep(0.005)
+    mirror.send_signal(signal.SIGSTOP)
+    for prefix in "a/", "b/":
+        source.kv("delete", "--prefix", prefix, "--yes", "-b", "shop")
+    source.load("shop", [f"c/{number}" for number in range(200)])
+    source.kill(["n1"])
+    source.start_node("n1")
+    mirror.send_signal(signal.SIGCONT)
+    assert mirror.wait(120) == 5
+    assert len(list(copy.keys("a/"))) == 20
+
+
 def test_after_the_loss_of_a_disk_nothing_in_the_target_changes_until_that_is_accepted(cluster):
     east, west = cluster(1), cluster(1)
     to, s3 = west.as_target(), east.s3()

@@ -13,6 +13,7 @@ use crate::connect::connect;
 use crate::inspect::tasks;
 use crate::state::health::{Health, NodeHealth, Trouble};
 use crate::state::large_values::{Survival, Totals, unreadable_partitions};
+use crate::state::long_histories;
 use crate::state::machines::MachineTolerance;
 use crate::state::progress::{NodeProgress, Progress, Role};
 use crate::state::quorums::UnmetQuorum;
@@ -87,6 +88,9 @@ pub(crate) async fn run(connection: &ConnectionArguments, output: Output) -> Out
     for unmet in &health.unmet_quorums {
         output.line(&style.warn(&unmet.warning()))?;
     }
+    if let Some(warning) = long_histories::warning(&long_histories::of(&health)) {
+        output.line(&style.warn(&warning))?;
+    }
     output.line(&summary(&health, style))?;
     if output.is_verbose() && health.partitions.below_quorum > 0 {
         let named: Vec<String> =
@@ -111,6 +115,7 @@ pub(super) fn document(topology: &Topology, health: &Health) -> Value {
         "large_value_tolerance": survival(topology, health),
         "machine_tolerance": machine_tolerance(topology, health),
         "catalog": health.catalog_state().map(catalog_name),
+        "long_histories": Vec::from_iter(long_histories::of(health).into_iter().map(long_histories::json)),
         "unmet_quorums": health.unmet_quorums.iter().map(UnmetQuorum::json).collect::<Vec<_>>(),
     })
 }
@@ -478,6 +483,7 @@ mod tests {
             corrupt_keys: Vec::new(),
             departed: Vec::new(),
             cancelled_changes: 0,
+            long_histories: None,
             log: None,
         };
         NodeHealth {

@@ -889,6 +889,7 @@ pub(crate) mod tests {
                     corrupt_keys: Vec::new(),
                     departed: Vec::new(),
                     cancelled_changes: 0,
+                    long_histories: None,
                     log: None,
                 }),
             )

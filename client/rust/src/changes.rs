@@ -42,16 +42,34 @@ impl Bucket {
     /// # Errors
     /// [`OperationError`].
     pub async fn state(&self, key: Key, stored: bool) -> Result<KeyState, OperationError> {
+        let mut state = self.state_page(key.clone(), stored, u64::MAX).await?;
+        // The manifests of a long history take several answers.
+        while let Some(next) = state.versions.iter().position(|it| it.value.left_out.is_some()) {
+            let page =
+                self.state_page(key.clone(), stored, state.versions[next].revision()).await?;
+            if page.digest != state.digest {
+                state = page;
+                continue;
+            }
+            let versions = state.versions.iter_mut().zip(page.versions).skip(next);
+            for (known, read) in versions.filter(|(known, _)| known.value.left_out.is_some()) {
+                *known = read;
+            }
+        }
+        Ok(with_context(state))
+    }
+
+    async fn state_page(
+        &self,
+        key: Key,
+        stored: bool,
+        revision: u64,
+    ) -> Result<KeyState, OperationError> {
         let settings = Settings::new(&self.client);
-        let get =
-            GetState { bucket: self.name.clone(), key, stored, options: settings.options.clone() };
-        Ok(with_context(
-            settings
-                .read(self, Request::GetState(get), only!(Response::State))
-                .send()
-                .await?
-                .answer,
-        ))
+        let (bucket, options) = (self.name.clone(), settings.options.clone());
+        let get = GetState { bucket, key, stored, options, manifests_through: Some(revision) };
+        let read = settings.read(self, Request::GetState(get), only!(Response::State));
+        Ok(read.send().await?.answer)
     }
 
     /// [`Bucket::state`] for each of up to [`BATCH_ITEMS`](kvorum_protocol::limits::BATCH_ITEMS) keys. A key that fails is not retried.
@@ -76,7 +94,8 @@ impl Bucket {
             .await;
         match done {
             Ok(Reply { answer, node, attempts, operation })
-                if answer.outcomes.len() == keys.len() =>
+                if answer.outcomes.len() == keys.len()
+                    && !answer.outcomes.iter().any(is_too_large) =>
             {
                 Vec::from_iter(answer.outcomes.into_iter().map(|outcome| match outcome {
                     StateOutcome::Done(state) => Ok(with_context(state)),
@@ -125,6 +144,10 @@ impl Bucket {
         });
         Changes { _polling: JoinSet::from_iter([shared.clone().poll_members()]), shared }
     }
+}
+
+fn is_too_large(outcome: &StateOutcome) -> bool {
+    matches!(outcome, StateOutcome::Failed { error: RequestError::TooLarge { .. } })
 }
 
 fn with_context(state: KeyState) -> KeyState {

@@ -297,6 +297,7 @@ fn the_requests_of_a_watch_need_the_right_to_read_their_keys() {
             ..List::new(bucket.clone(), options.clone())
         }),
         Request::GetState(GetState {
+            manifests_through: None,
             bucket: bucket.clone(),
             key: key.clone(),
             stored: true,

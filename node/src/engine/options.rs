@@ -28,7 +28,8 @@ pub struct EngineOptions {
     /// The interval for polling a peer's clock. With the default, 0, only the local clock counts. A node uses
     /// [`limits::ASK_CLOCK_EVERY_MS`].
     pub ask_clock_every_ms: u64,
-    /// The interval between searches for abandoned uploads. The default, 0, disables them. A node uses [`limits::ABANDONED_EVERY_MS`].
+    /// The interval between searches for abandoned uploads and archived contents. The default, 0, disables them. A node uses
+    /// [`limits::ABANDONED_EVERY_MS`].
     pub abandoned_every_ms: u64,
     /// The interval between the gets that ask all owners, for read repair. The others ask R owners first (`get/hedging.rs`). With the
     /// default, 0, every get asks all owners, and a strict one sends its result to all. A node uses [`limits::READ_ALL_EVERY_MS`].

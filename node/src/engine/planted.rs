@@ -478,6 +478,18 @@ planted_bugs! {
     PutOutlivesBucket = "400-put-outlives-bucket",
     /// Bug 401: a get succeeds although its coordinator has learned of the bucket's deletion meanwhile.
     GetOutlivesBucket = "401-get-outlives-bucket",
+    /// Bug 430: a write archives versions without waiting for their contents to reach a majority.
+    ArchivesOneCopy = "430-archives-one-copy",
+    /// Bug 431: a write archives the versions of a state that is not chosen yet.
+    ArchivesUnchosen = "431-archives-unchosen",
+    /// Bug 432: archived contents are deleted because one owner's record lacks their version.
+    ArchiveCollectedUnread = "432-archive-collected-unread",
+    /// Bug 433: the fragments of a version are removed because its manifest is archived.
+    ArchivedManifestCollected = "433-archived-manifest-collected",
+    /// Bug 434: archived contents are reported as lost although their version was just removed.
+    RemovedVersionLost = "434-removed-version-lost",
+    /// Bug 435: archived contents stay for good if their notice is lost.
+    ArchiveNotSwept = "435-archive-not-swept",
     /// Bug 402: a deletion ignores that its bucket once had W = 1.
     DeletionForgetsSingleCopy = "402-deletion-forgets-single-copy",
     /// Bug 403: a check does not wait for its comparisons of placements.

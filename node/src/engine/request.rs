@@ -3,6 +3,7 @@
 //! `route` validates a request and picks its machine: `put`, `get`, `list`, `batch` or `why` if this node coordinates it, and `forward` if
 //! another node must. `consensus` does both for the keys of its buckets. The remaining modules are parts of those machines.
 
+pub(super) mod archive;
 pub(super) mod batch;
 pub(super) mod consensus;
 pub(super) mod forward;

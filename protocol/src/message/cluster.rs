@@ -242,6 +242,28 @@ crate::wire_struct! {
         pub departed: Vec<DepartedNode> = Vec::new(),
         /// The changes that were cancelled since its layout came into force. Each has used up a layout version.
         pub cancelled_changes: u32 = 0,
+        /// `None` from an earlier release, and for an access token that may not read all buckets.
+        pub long_histories: Option<Box<LongHistories>> = None,
+    }
+}
+
+crate::wire_struct! {
+    /// Some of a node's keys that are near the limit of their versions.
+    pub struct LongHistories {
+        /// The keys.
+        pub keys: Vec<LongHistory>,
+    }
+}
+
+crate::wire_struct! {
+    /// A key that has used nine tenths of its room for versions, or for their metadata.
+    pub struct LongHistory {
+        /// Its bucket.
+        pub bucket: BucketName,
+        /// The key.
+        pub key: Key,
+        /// The number of its versions and delete markers.
+        pub versions: u32,
     }
 }
 

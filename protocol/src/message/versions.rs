@@ -59,8 +59,6 @@ crate::wire_struct! {
         /// When it was added to this cluster, by its writer's clock; 0 if unknown. For a copy or a long upload, that is later than the
         /// value's write time.
         pub added_ms: u64 = 0,
-        /// A client has removed a version that came directly before it.
-        pub follows_removed: bool = false,
     }
 }
 
@@ -89,7 +87,7 @@ crate::wire_struct! {
 impl KeyVersion {
     /// A value of a bucket without versioning.
     pub fn unversioned(value: GetValue) -> KeyVersion {
-        KeyVersion { value, is_null: true, is_marker: false, added_ms: 0, follows_removed: false }
+        KeyVersion { value, is_null: true, is_marker: false, added_ms: 0 }
     }
 
     /// The version's revision.

@@ -39,6 +39,8 @@ crate::wire_struct! {
         pub stored: bool,
         /// The deadline.
         pub options: RequestOptions,
+        /// Lets the answer leave out archived manifests: those above this revision, and the oldest ones if it would be too large.
+        pub manifests_through: Option<u64> = None,
     }
 }
 

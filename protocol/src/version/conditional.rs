@@ -11,6 +11,7 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 
+use super::archive::ArchiveId;
 use super::clock::{Actor, Clock, Dot, OperationId};
 use super::consensus::{Agreement, Floor};
 use super::history::{HistoryEntry, Versioning};
@@ -32,6 +33,8 @@ pub struct ConditionalWrite {
     pub beneath: Option<u64>,
     /// It copies a version of another history, and may exceed the key's limits by one version.
     pub is_copy: bool,
+    /// The versions whose contents the coordinator has stored in the archive. With `None`, all contents stay in the record.
+    pub archived: Option<Vec<ArchiveId>>,
     /// The client's operation id.
     pub operation: OperationId,
     /// The value's metadata.
@@ -63,6 +66,8 @@ pub enum Decision {
     TooManyVersions,
     /// Its value does not fit into the record beside the other versions.
     NeedsUpload,
+    /// It changes nothing yet, because the contents of [some versions](VersionSet::unarchived) must first be stored in the archive.
+    NeedsArchive,
     /// It edits a version that does not exist.
     NoSuchVersion,
     /// It would make a version's metadata invalid.
@@ -76,8 +81,12 @@ pub enum Decision {
 /// A remembered operation: its id, the kind of its outcome, and a revision.
 type Entry = [u8; 25];
 
-fn pack(operation: OperationId, decision: Decision) -> Entry {
+/// The kind of a write that was applied with versioning enabled. Only releases with the catalog know it.
+const APPLIED_AS_VERSION: u8 = 9;
+
+fn pack(operation: OperationId, decision: Decision, is_version: bool) -> Entry {
     let (kind, revision) = match decision {
+        Decision::Applied(revision) if is_version => (APPLIED_AS_VERSION, revision),
         Decision::Applied(revision) => (0, revision),
         Decision::ConditionFailed(revision) => (1, revision),
         Decision::NothingToDelete => (2, 0),
@@ -87,7 +96,9 @@ fn pack(operation: OperationId, decision: Decision) -> Entry {
         Decision::NeedsUpload => (6, 0),
         Decision::NoSuchVersion => (7, 0),
         Decision::InvalidTags => (8, 0),
-        Decision::Stale(_) | Decision::Premature => unreachable!("such a write changes nothing"),
+        Decision::Stale(_) | Decision::Premature | Decision::NeedsArchive => {
+            unreachable!("such a write changes nothing")
+        }
     };
     let mut entry = [kind; 25];
     entry[..16].copy_from_slice(&operation.0.to_be_bytes());
@@ -99,7 +110,7 @@ fn unpack(entry: &Entry) -> (OperationId, Decision) {
     let operation = u128::from_be_bytes(*entry.first_chunk().expect("an entry has an id"));
     let revision = u64::from_be_bytes(*entry.last_chunk().expect("an entry has a revision"));
     let decision = match entry[16] {
-        0 => Decision::Applied(revision),
+        0 | APPLIED_AS_VERSION => Decision::Applied(revision),
         1 => Decision::ConditionFailed(revision),
         2 => Decision::NothingToDelete,
         3 => Decision::NoSuchUpload,
@@ -123,10 +134,18 @@ impl Agreement {
         self.operations().next_back().map_or(self.horizon_us, |(id, _)| id.time_us())
     }
 
-    fn remember(&mut self, operation: OperationId, decision: Decision) {
+    /// Whether the write with this revision was applied with versioning enabled; `None` if that is not remembered.
+    pub(super) fn was_versioned(&self, revision: u64) -> Option<bool> {
+        let mut entries = self.recent.as_chunks().0.iter();
+        let entry = entries.find(|entry| unpack(entry).1 == Decision::Applied(revision))?;
+        (self.bucket_revision > 0).then_some(entry[16] == APPLIED_AS_VERSION)
+    }
+
+    fn remember(&mut self, operation: OperationId, decision: Decision, versioning: Versioning) {
+        let is_version = versioning == Versioning::Enabled && self.bucket_revision > 0;
         let mut entries: Vec<Entry> = self.recent.as_chunks().0.to_vec();
         let place = entries.partition_point(|it| unpack(it).0.time_us() <= operation.time_us());
-        entries.insert(place, pack(operation, decision));
+        entries.insert(place, pack(operation, decision, is_version));
         if entries.len() > limits::CONSENSUS_OPERATIONS {
             self.horizon_us = unpack(&entries.remove(0)).0.time_us();
         }
@@ -143,6 +162,7 @@ impl VersionSet {
     /// Checks a write against this state, and applies it if its condition holds. The caller must hold the record's ballot.
     pub fn decide(&mut self, write: ConditionalWrite, floor: Floor, wall_ms: u64) -> Decision {
         let (refusal, operation) = (self.refusal(&write), write.operation);
+        let needs_archive = self.needs_archive(&write);
         let agreement = self.agreement.get_or_insert_default();
         if let Some((_, earlier)) = agreement.operations().find(|(id, _)| id.is_same(operation)) {
             return earlier;
@@ -159,13 +179,15 @@ impl VersionSet {
             }
             _ if is_stale => return Decision::Stale(agreement.latest_us()),
             _ if operation.time_us() > most_us => return Decision::Premature,
+            None if needs_archive => return Decision::NeedsArchive,
             _ => {}
         }
         agreement.count = agreement.count.max(floor.count) + 1;
         let decision = refusal.unwrap_or(Decision::Applied(agreement.count));
-        agreement.remember(operation, decision);
+        agreement.remember(operation, decision, write.versioning);
         if let Decision::Applied(revision) = decision {
             let beneath = write.beneath;
+            self.archive(write.archived.as_deref().unwrap_or_default());
             self.apply(write, revision);
             if let Some(newest) = beneath {
                 self.make_newest(newest);
@@ -216,6 +238,7 @@ impl VersionSet {
             value,
             expires_at_ms,
             large: large.map(Box::new),
+            archived: None,
             about,
             surplus: Surplus::NONE,
         };
@@ -232,9 +255,6 @@ impl VersionSet {
             Change::Delete | Change::Abort { .. } => None,
             Change::Edit(revision, edit) => {
                 let (dot, new) = self.edited(revision, &edit).expect("it was not refused");
-                if new.is_none() {
-                    self.note_removal(dot);
-                }
                 return self.replace(|_, it| it.0 == dot, new.map(|new| (dot, new)));
             }
             Change::Stamped(_) | Change::Operation(_) => unreachable!("these need other rules"),

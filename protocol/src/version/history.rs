@@ -7,14 +7,15 @@
 //! A copy of a history adds its older versions *beneath* the newest one, so that readers never take them for current. Revisions still order
 //! the versions, so the same write gives the newest version a higher revision.
 //!
-//! Each of these is one write to one record, so a crash leaves nothing to repair. In return, every write carries all versions.
+//! Each of these is one write to one record, so a crash leaves nothing to repair. In return, every write carries the metadata of all
+//! versions. Their contents move to an archive (`archive.rs`).
 
 use bytes::Bytes;
 
 use super::clock::Dot;
 use super::conditional::{ConditionalWrite, Decision};
 use super::mint::Change;
-use super::set::{SupersededIds, Version, VersionSet};
+use super::set::{Version, VersionSet};
 use crate::about::{About, Tag};
 use crate::limits;
 
@@ -114,10 +115,14 @@ impl VersionSet {
     }
 
     /// The versioning under which the write with this dot was stored. It differs from the bucket's `current` one if a retry follows a
-    /// change of the setting. Of a write that is no longer stored, `current` is assumed.
+    /// change of the setting. Without a catalog, `current` is assumed of a write that is no longer stored.
     pub fn versioning_of(&self, dot: Dot, current: Versioning) -> Versioning {
         if !self.written().any(|it| it.0 == dot) {
-            return current;
+            return match self.agreement().and_then(|it| it.was_versioned(dot.counter)) {
+                Some(true) => Versioning::Enabled,
+                Some(false) if current == Versioning::Enabled => Versioning::Suspended,
+                _ => current,
+            };
         }
         let entry = self.entry(dot);
         if !entry.is_null {
@@ -130,7 +135,7 @@ impl VersionSet {
     }
 
     /// A null version that is a value needs no stored entry, so buckets without versioning have none.
-    fn entry(&self, dot: Dot) -> HistoryEntry {
+    pub(super) fn entry(&self, dot: Dot) -> HistoryEntry {
         let (entries, revision) = (self.agreement().map_or(&[][..], |it| &it.history), dot.counter);
         let place = entries.binary_search_by_key(&revision, |it| it.revision);
         place.map_or(HistoryEntry { revision, is_null: true, is_marker: false }, |it| entries[it])
@@ -170,7 +175,11 @@ impl VersionSet {
         };
         let kept = || self.written().filter(|it| !self.is_overwritten(it, write.versioning));
         let older = kept().filter(|(dot, _)| Some(dot.counter) != write.beneath);
-        let sizes = older.map(|(_, it)| it.record_bytes() + it.about.bytes());
+        let can_archive = write.archived.is_some();
+        let sizes = older.map(|(_, it)| match can_archive && it.is_worth_archiving() {
+            true => it.about.bytes(),
+            false => it.record_bytes() + it.about.bytes(),
+        });
         let is_beneath_value = write.beneath.is_some() && self.current().is_some();
         let mut count = usize::from(is_beneath_value);
         let mut bytes = 0;
@@ -187,9 +196,21 @@ impl VersionSet {
         if count >= limits::VERSIONS || bytes >= limits::SIBLING_BYTES {
             return Some(Decision::TooManyVersions);
         }
+        if can_archive {
+            return None;
+        }
         let inline_bytes = new_bytes + kept().map(|(_, it)| it.value.len()).sum::<usize>();
         (inline_bytes > limits::INLINE_VALUE_BYTES && new_bytes > limits::ALWAYS_INLINE_BYTES)
             .then_some(Decision::NeedsUpload)
+    }
+
+    /// Whether the record has used nine tenths of its room for versions, or for their metadata.
+    pub fn is_nearly_full(&self) -> bool {
+        if self.agreement().is_none_or(|it| it.history.is_empty()) {
+            return false;
+        }
+        let bytes: usize = self.written().map(|(_, it)| it.record_bytes() + it.about.bytes()).sum();
+        self.live() as usize * 10 >= limits::VERSIONS * 9 || bytes * 10 >= limits::SIBLING_BYTES * 9
     }
 
     /// The version's dot, and its new state unless it is removed.
@@ -205,16 +226,6 @@ impl VersionSet {
         match about.is_valid() {
             true => Ok((*dot, Some(Version { about, ..version.clone() }))),
             false => Err(Decision::InvalidTags),
-        }
-    }
-
-    /// Lets the next newer version remember that this one is being removed. A restore thereby tells the gap from one of an interrupted copy.
-    pub(super) fn note_removal(&mut self, removed: Dot) {
-        let operation = self.version(removed).map(|it| it.operation);
-        let versions = self.versions.iter_mut().filter(|(_, it)| !it.is_open());
-        let newer = versions.filter(|(dot, _)| dot.counter > removed.counter);
-        if let Some((_, next)) = newer.min_by_key(|(dot, _)| dot.counter) {
-            next.superseded = SupersededIds::of(operation);
         }
     }
 
@@ -239,6 +250,7 @@ impl VersionSet {
                     value: Bytes::new(),
                     expires_at_ms: None,
                     large: None,
+                    archived: None,
                     about,
                     ..it.clone()
                 },

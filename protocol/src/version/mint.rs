@@ -349,6 +349,7 @@ impl VersionSet {
                     expires_at_ms,
                     large,
                     about,
+                    archived: None,
                     surplus: Surplus::NONE,
                 };
                 set.add(dot, version);

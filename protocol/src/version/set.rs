@@ -14,7 +14,8 @@
 //! restores the entry, which is harmless.
 //!
 //! **Encoding** is the same on the wire and in the log. Unknown fields are preserved, and a set is encoded only once ([`EncodedSet`]).
-//! - Set: `[clock, versions, deletions]`, then optionally the [`Agreement`]. Clock: `[actor, counter, actor, counter, ...]`.
+//! - Set: `[clock, versions, deletions]`, then optionally the [`Agreement`] and the archived versions (`packed.rs`).
+//! - Clock: `[actor, counter, actor, counter, ...]`.
 //! - Version: `[actor, counter, operation, superseded, value, expiry or nil]`, then optionally `large`, write time and description.
 //! - Deletion: `[actor, counter, operation, superseded]`.
 
@@ -25,6 +26,7 @@ use std::sync::{Arc, OnceLock};
 use bytes::Bytes;
 use smallvec::SmallVec;
 
+use super::archive::Archived;
 use super::clock::{Clock, Dot, OperationId};
 use super::consensus::Agreement;
 use crate::about::About;
@@ -39,8 +41,7 @@ use crate::limits;
 pub struct Version {
     /// The client operation that made it.
     pub operation: OperationId,
-    /// The operations that it replaced, so that their late retries are recognised. In a `consensus` bucket: the operation of a removed
-    /// version that came directly before it.
+    /// The operations that it replaced, so that their late retries are recognised.
     pub superseded: SupersededIds,
     /// The value, up to [`limits::INLINE_VALUE_BYTES`](crate::limits::INLINE_VALUE_BYTES).
     pub value: Bytes,
@@ -48,6 +49,8 @@ pub struct Version {
     pub expires_at_ms: Option<u64>,
     /// Set for a large value (`value` is empty) or an open upload (`value` holds the key's tips at its start). Boxed, as it is rare.
     pub large: Option<Box<Large>>,
+    /// Set if the value or its manifest is stored in the bucket's archive. `value` and `large` are then empty.
+    pub archived: Option<Box<Archived>>,
     /// The value's metadata.
     pub about: About,
     /// Fields of a later version of this format.
@@ -60,7 +63,7 @@ impl Version {
         matches!(self.large.as_deref(), Some(Large::Open { .. }))
     }
 
-    /// The manifest, if the value is large.
+    /// The manifest, if the value is large and not archived.
     pub fn manifest(&self) -> Option<&Manifest> {
         match self.large.as_deref() {
             Some(Large::Whole(manifest)) => Some(manifest),
@@ -68,8 +71,11 @@ impl Version {
         }
     }
 
-    /// The value's length in bytes, whether inline or large.
+    /// The value's length in bytes, whether inline, large or archived.
     pub fn size(&self) -> u64 {
+        if let Some(archived) = &self.archived {
+            return archived.size();
+        }
         self.manifest().map_or(self.value.len() as u64, Manifest::size)
     }
 
@@ -530,6 +536,7 @@ impl VersionSet {
             [(dot, version)]
                 if version.value.len() <= GATHERED_BYTES
                     && version.large.is_none()
+                    && version.archived.is_none()
                     && !has_tags(version) =>
             {
                 gathered(*dot, version)
@@ -541,6 +548,9 @@ impl VersionSet {
                     hasher.update(&head(*dot, version)).update(&version.value);
                     if let Some(large) = &version.large {
                         hasher.update(&encode(large));
+                    }
+                    if let Some(archived) = &version.archived {
+                        hasher.update(&archived.length.to_be_bytes());
                     }
                     if has_tags(version) {
                         hasher.update(&encode(&version.about.description));
@@ -625,7 +635,19 @@ impl Wire for (Dot, Version) {
         let written_ms = reader.field_or(&mut fields, || None)?;
         let about = About { written_ms, description: reader.field_or(&mut fields, || None)? };
         let surplus = reader.close_keeping(fields)?;
-        Ok((dot, Version { operation, superseded, value, expires_at_ms, large, about, surplus }))
+        Ok((
+            dot,
+            Version {
+                operation,
+                superseded,
+                value,
+                expires_at_ms,
+                large,
+                archived: None,
+                about,
+                surplus,
+            },
+        ))
     }
 }
 
@@ -667,15 +689,25 @@ impl Wire for (Dot, Deletion) {
 
 impl Wire for VersionSet {
     fn write(&self, writer: &mut Writer<'_>) {
-        let is_longer = self.agreement.is_some() || !self.surplus.is_empty();
-        writer.array(3 + u32::from(is_longer) + self.surplus.count());
-        self.clock.write(writer);
-        self.versions.write(writer);
-        self.deletions.write(writer);
-        if is_longer {
-            self.agreement.write(writer);
+        let split = self.agreement.as_ref().and_then(|_| self.packed());
+        let (set, packed) =
+            split.as_ref().map_or((self, None), |(set, packed)| (set, Some(packed)));
+        // Omit trailing empty fields.
+        let has_packed = packed.is_some() || !set.surplus.is_empty();
+        let has_agreement = has_packed || set.agreement.is_some();
+        writer.array(3 + u32::from(has_agreement) + u32::from(has_packed) + set.surplus.count());
+        set.clock.write(writer);
+        set.versions.write(writer);
+        set.deletions.write(writer);
+        if has_agreement {
+            set.agreement.write(writer);
         }
-        writer.encoded(self.surplus.encoded());
+        match packed {
+            Some(packed) => packed.write(writer),
+            None if has_packed => writer.nil(),
+            None => {}
+        }
+        writer.encoded(set.surplus.encoded());
     }
 
     fn read(reader: &mut Reader) -> Result<VersionSet, DecodeError> {
@@ -684,8 +716,13 @@ impl Wire for VersionSet {
         let versions = reader.field(&mut fields)?;
         let deletions = reader.field(&mut fields)?;
         let agreement = reader.field_or(&mut fields, || None)?;
+        let packed = reader.field_or(&mut fields, || None)?;
         let surplus = reader.close_keeping(fields)?;
-        Ok(VersionSet { clock, versions, deletions, agreement, surplus }.checked()?)
+        let mut set = VersionSet { clock, versions, deletions, agreement, surplus };
+        if let Some(packed) = packed {
+            set = set.with_packed(packed)?;
+        }
+        Ok(set.checked()?)
     }
 }
 

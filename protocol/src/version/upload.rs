@@ -125,6 +125,7 @@ impl VersionSet {
             value: codec::encode(&self.tips()),
             expires_at_ms: None,
             large: Some(Box::new(Large::Open { begun_ms })),
+            archived: None,
             about: About::default(),
             surplus: Surplus::NONE,
         };

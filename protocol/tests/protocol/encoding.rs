@@ -15,6 +15,7 @@ use kvorum_protocol::{
 use proptest::prelude::{Strategy, any, prop, proptest};
 use proptest::{prop_assert_eq, prop_oneof};
 
+use crate::archive::varied_history;
 use crate::samples;
 
 fn round_trip<M: Tagged + PartialEq + std::fmt::Debug>(message: &M) {
@@ -124,9 +125,9 @@ fn a_newer_writers_field_is_skipped_in_a_message() {
 
 #[test]
 fn a_newer_writers_field_is_kept_in_what_is_stored() {
-    // A set without an agreement has nil in its place if more fields follow.
-    let padded = [&[0x94], &encode(&samples::version_set())[1..], &[0xc0]].concat();
-    for set in [with_surplus(&padded), with_surplus(&encode(&samples::consensus::version_set()))] {
+    // A set without an agreement or archived versions has nil in their places if more fields follow.
+    let padded = [&[0x95], &encode(&samples::version_set())[1..], &[0xc0, 0xc0]].concat();
+    for set in [with_surplus(&padded), with_surplus(&encode(&varied_history(1, 12)))] {
         let read = decode::<VersionSet>(set.clone()).expect("decodes");
         assert_eq!(read.surplus().count(), 1);
         assert_eq!(encode(&read), set);
@@ -197,7 +198,7 @@ fn an_unknown_field_of_any_msgpack_type_is_skipped() {
         &[0xd8, 9, 0, 1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15],
         &[0xc7, 2, 9, 0, 1],
     ];
-    let set = encode(&samples::consensus::version_set());
+    let set = encode(&varied_history(1, 12));
     for field in fields {
         let mut newer = set.to_vec();
         newer[0] += 1;

@@ -7,6 +7,7 @@ use kvorum_protocol::limits::CLIENT_FRAME_BYTES;
 use kvorum_protocol::message::{Greeting, Request, Response};
 use kvorum_protocol::{Actor, Clock, EncodedSet, Record, VersionSet};
 
+use crate::archive::varied_history;
 use crate::samples;
 
 /// A decoder that returns whether it accepted the bytes.
@@ -98,7 +99,7 @@ fn a_length_beyond_the_frame_is_rejected_at_any_position() {
 fn deep_nesting_is_refused_in_known_and_in_unknown_fields() {
     // A thousand nested arrays, used both as a value and as an unknown field.
     let deep = [vec![0x91; 1_000], vec![0xc0]].concat();
-    let mut surplus = encode(&samples::consensus::version_set()).to_vec();
+    let mut surplus = encode(&varied_history(1, 12)).to_vec();
     surplus[0] += 1;
     surplus.extend_from_slice(&deep);
     assert_eq!(decode::<VersionSet>(surplus.into()), Err(DecodeError::TooDeep));

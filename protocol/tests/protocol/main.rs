@@ -2,6 +2,7 @@
 //!
 //! `fuzz` installs an allocator that counts memory per thread, so other tests of this binary do not disturb its limits.
 
+mod archive;
 mod coding;
 mod consensus;
 mod contexts;

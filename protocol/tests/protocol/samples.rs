@@ -18,14 +18,15 @@ use kvorum_protocol::message::{
     CorruptKey, Delete, DepartedNode, Diag, DiagSection, Diagnosis, DiskFault, DiskRoom, Features,
     FinishUpload, Get, GetDone, GetOutcome, GetRange, GetValue, Greeting, Hello, HintsAsk,
     HintsDone, LargeValueStatus, LayoutLabel, LimitKind, List, ListAtRisk, ListDone, ListItem,
-    ListedToken, LocatePart, LogStatus, MergedDone, Needed, NodeStatus, Nothing, OpenUpload,
-    OwnerCause, OwnerFailure, PartHolders, PeerStatus, PieceDone, PlacePart, Placed, Put, PutDone,
-    PutItem, PutOutcome, PutPiece, RangeDone, ReclaimState, Repair, RepairDone, RepairHolding,
-    RepairTarget, RepairedOwner, RepairedValue, Request, RequestError, RequestOptions, Response,
-    RevocationLists, SealPart, Sealed, StatusDone, TakeParts, TargetHints, Task, TaskKind,
-    TaskState, TaskStatus, TasksAsk, TasksDone, TokenCreate, TokenRevoke, TokenTerms, Tokens,
-    TombstonesDone, TopologyDone, TopologyNode, Update, UpdateDone, UploadRequest, UploadedPart,
-    UploadedParts, Uploads, ValueAtRisk, ValueCount, WaitingTombstones, Welcome, Why,
+    ListedToken, LocatePart, LogStatus, LongHistories, LongHistory, MergedDone, Needed, NodeStatus,
+    Nothing, OpenUpload, OwnerCause, OwnerFailure, PartHolders, PeerStatus, PieceDone, PlacePart,
+    Placed, Put, PutDone, PutItem, PutOutcome, PutPiece, RangeDone, ReclaimState, Repair,
+    RepairDone, RepairHolding, RepairTarget, RepairedOwner, RepairedValue, Request, RequestError,
+    RequestOptions, Response, RevocationLists, SealPart, Sealed, StatusDone, TakeParts,
+    TargetHints, Task, TaskKind, TaskState, TaskStatus, TasksAsk, TasksDone, TokenCreate,
+    TokenRevoke, TokenTerms, Tokens, TombstonesDone, TopologyDone, TopologyNode, Update,
+    UpdateDone, UploadRequest, UploadedPart, UploadedParts, Uploads, ValueAtRisk, ValueCount,
+    WaitingTombstones, Welcome, Why,
 };
 use kvorum_protocol::{
     About, AccessToken, Actor, BucketName, Change, Clock, Coding, ContentHash, Context,
@@ -590,6 +591,11 @@ fn topology() -> TopologyDone {
     }
 }
 
+fn long_histories() -> Box<LongHistories> {
+    let history = LongHistory { bucket: bucket(), key: key("greeting"), versions: 900 };
+    Box::new(LongHistories { keys: vec![history] })
+}
+
 fn corrupt_keys() -> Vec<CorruptKey> {
     vec![CorruptKey { bucket: "default".parse().expect("a bucket name"), key: key("greeting") }]
 }
@@ -654,11 +660,10 @@ pub(crate) fn status() -> StatusDone {
         has_new_disk: true,
         unreadable: 1,
     };
-    let (peers, tasks) = (vec![peer], vec![task]);
     StatusDone {
         node,
-        peers,
-        tasks,
+        peers: vec![peer],
+        tasks: vec![task],
         below_quorum: 1,
         degraded: 70_000,
         large: Some(large),
@@ -667,6 +672,7 @@ pub(crate) fn status() -> StatusDone {
         corrupt_keys: corrupt_keys(),
         departed: vec![DepartedNode { node: NODE, store: 9 }],
         cancelled_changes: 1,
+        long_histories: Some(long_histories()),
         log: Some(Box::new(LogStatus { newest: 12, synced: 9, hung_ms: 15_000 })),
     }
 }

@@ -21,6 +21,7 @@ use kvorum_protocol::{About, BucketSettings, Record, VersionSet};
 use kvorum_ring::{ClassId, KeyHash, Layout};
 use serde::Deserialize;
 
+use crate::archive::varied_history;
 use crate::readable::{Readable, unhex};
 use crate::samples;
 
@@ -194,6 +195,7 @@ const APPENDED: &[(&str, u32)] = &[
     ("put-request", 2),
     ("get-request", 2),
     ("get-stored-request", 2),
+    ("get-state-request", 2),
     ("in-session-request", 2),
     ("batch-put-request", 2),
     ("batch-get-request", 2),
@@ -288,6 +290,7 @@ fn stored_formats() -> Vec<(&'static str, Vec<u8>)> {
         ("version-set-with-uploads-3", encode(&samples::uploads()).to_vec()),
         ("version-set-with-agreement-2", encode(&samples::versions::version_set()).to_vec()),
         ("version-set-with-agreement-3", encode(&fenced).to_vec()),
+        ("version-set-with-archive-1", encode(&varied_history(2, 10)).to_vec()),
         ("live-digest-1", samples::version_set().live_digest().0.to_be_bytes().to_vec()),
         ("context-1", samples::context().to_vec()),
         (
@@ -500,6 +503,7 @@ fn messages_of_older_releases_decode_with_defaults() {
     status.peers.iter_mut().for_each(|peer| peer.is_ahead = false);
     (status.catalog, status.node.store) = (None, 0);
     (status.departed, status.cancelled_changes) = (Vec::new(), 0);
+    status.long_histories = None;
     (status.corrupt_records, status.corrupt_keys, status.log) = (0, Vec::new(), None);
     status.large.iter_mut().for_each(|large| (large.has_new_disk, large.unreadable) = (false, 0));
     assert_eq!(decode_older::<Response>("status-response-6"), Response::Status(status.clone()));
@@ -596,6 +600,7 @@ fn downgrade_request(request: &mut Request) {
         Request::FinishUpload(finish) => finish.about = About::default(),
         Request::List(list) => (list.delimiter, list.quorum) = (Bytes::new(), false),
         Request::Get(get) => get.about_only = false,
+        Request::GetState(get) => get.manifests_through = None,
         Request::BucketCreate(set) | Request::BucketSet(set) => {
             (set.bucket.settings.state, set.bucket.settings.revision) = (None, None);
             set.bucket.settings.inline_bytes = None;

@@ -52,17 +52,16 @@ fn random_puts_deletes_and_removals_give_the_history_of_the_model() {
 }
 
 #[test]
-fn only_the_next_newer_version_remembers_a_removal() {
+fn a_retry_is_told_the_versioning_of_its_write_even_if_that_is_gone() {
     let mut set = leading(Floor::default());
-    for _ in 0..4 {
-        apply(&mut set, Versioning::Enabled, value("v"));
-    }
-    for revision in [2, 4] {
-        apply(&mut set, Versioning::Enabled, Change::Edit(revision, VersionEdit::Remove.into()));
-    }
-    let history = set.history().into_iter();
-    let marks = history.map(|((dot, it), _)| (dot.counter, !it.superseded.is_empty()));
-    assert_eq!(Vec::from_iter(marks), [(3, true), (1, false)]);
+    set.set_bucket_revision(1);
+    apply(&mut set, Versioning::Enabled, value("removed"));
+    apply(&mut set, Versioning::Suspended, value("replaced"));
+    let [replaced, removed] = [0, 1].map(|age| set.history()[age].0.0);
+    apply(&mut set, Versioning::Suspended, value("null"));
+    apply(&mut set, Versioning::Suspended, Change::Edit(1, VersionEdit::Remove.into()));
+    assert_eq!(set.versioning_of(replaced, Versioning::Enabled), Versioning::Suspended);
+    assert_eq!(set.versioning_of(removed, Versioning::Suspended), Versioning::Enabled);
 }
 
 fn insert(set: &mut VersionSet, versioning: Versioning, change: Change, beneath: u64) -> Decision {

@@ -65,6 +65,7 @@ impl CatalogRun<'_> {
     }
 
     pub(super) fn adopt_epoch(&mut self, node: u16, epoch: &Arc<Epoch>) {
+        self.has_had_single_member |= epoch.layout.members().len() == 1;
         self.log(Some(node), || format!("adopts epoch {}: {:?}", epoch.number, epoch.told_phase()));
         if epoch.number > self.epoch.number {
             let before = std::mem::replace(&mut self.epoch, epoch.clone());

@@ -46,13 +46,20 @@ enum Stage {
 pub(super) struct Ending {
     stage: Stage,
     rounds: u32,
-    /// The simulator's own reads that have found a record.
-    found: usize,
+    /// When the cluster first came to rest.
+    rested_ns: Option<u64>,
+    /// The simulator's own reads that have found a record, and those that have found a value.
+    found: (usize, usize),
 }
 
 impl Ending {
     pub(super) fn is_healed(&self) -> bool {
         self.stage != Stage::Faults
+    }
+
+    /// Whether the cluster had come to rest by this time, so that no write was in flight any more.
+    pub(super) fn was_at_rest(&self, at_ns: u64) -> bool {
+        self.rested_ns.is_some_and(|rested_ns| rested_ns <= at_ns)
     }
 
     pub(super) fn is_over(&self) -> bool {
@@ -71,7 +78,8 @@ impl Ending {
     /// Takes the result of one of the simulator's own reads. Returns false for other events.
     pub(super) fn takes(&mut self, event: &StoreEvent) -> bool {
         let StoreEvent::Read { token: OWN_READ, result, .. } = event else { return false };
-        self.found += usize::from(!matches!(result, Ok(None)));
+        self.found.0 += usize::from(!matches!(result, Ok(None)));
+        self.found.1 += usize::from(matches!(result, Ok(Some(set)) if set.live() > 0));
         true
     }
 }
@@ -234,7 +242,9 @@ impl CatalogRun<'_> {
         Property::P19.check(is_resting && !has_closed_bucket(&newest), || {
             "a layout change or a bucket's deletion does not end".to_owned()
         })?;
-        self.check_dropped(&nodes, &newest)
+        self.check_dropped(&nodes, &newest)?;
+        self.ending.rested_ns.get_or_insert(self.schedule.now_ns());
+        self.check_archive_at_rest(&nodes)
     }
 
     /// Checks that no node has a record of a removed bucket.
@@ -243,24 +253,29 @@ impl CatalogRun<'_> {
         let removed = buckets.filter(|(name, _)| !newest.buckets.contains_key(*name));
         let removed: BTreeSet<_> = removed.map(|(name, it)| (name.clone(), it.class)).collect();
         let partitions = self.epoch.layout.partitions();
-        self.ending.found = 0;
+        let mut keys = Vec::new();
         for (name, class) in removed {
             for key in
                 self.keys.used().into_iter().filter(|key| Some(key.bucket) == bucket_number(&name))
             {
-                let key = RecordKey::new(class, partitions, name.clone(), key_name(key));
-                for node in nodes {
-                    let now = self.now_at(*node);
-                    let store = &mut self.process(*node).expect("it runs").store;
-                    store
-                        .shard
-                        .submit(now, StoreRequest::Read { token: OWN_READ, key: key.clone() });
-                    self.pump(*node);
-                }
+                keys.push(RecordKey::new(class, partitions, name.clone(), key_name(key)));
             }
         }
-        let found = self.ending.found;
+        let (found, _) = self.count_records(nodes, &keys);
         Property::P18.check(found == 0, || format!("{found} records of removed buckets remain"))
+    }
+
+    /// How many records of these keys the nodes have, and how many of those have a value.
+    pub(super) fn count_records(&mut self, nodes: &[u16], keys: &[RecordKey]) -> (usize, usize) {
+        for key in keys {
+            for node in nodes {
+                let now = self.now_at(*node);
+                let store = &mut self.process(*node).expect("it runs").store;
+                store.shard.submit(now, StoreRequest::Read { token: OWN_READ, key: key.clone() });
+                self.pump(*node);
+            }
+        }
+        std::mem::take(&mut self.ending.found)
     }
 
     fn live_buckets(&self) -> Vec<u8> {

@@ -445,6 +445,10 @@ impl CatalogRun<'_> {
     }
 
     fn carry_out(&mut self, number: u16, effect: Effect) {
+        if let Effect::Store(request) = &effect {
+            let checked = self.check_archiving(number, request);
+            self.report(checked, Some(number));
+        }
         let now = self.now_at(number);
         let process = self.process(number).expect("the node has an effect");
         match effect {
@@ -460,7 +464,10 @@ impl CatalogRun<'_> {
             }
             Effect::Adopted(epoch) => self.adopt_epoch(number, &epoch),
             Effect::Catalog(catalog) => self.adopt_catalog(number, &catalog),
-            Effect::UploadVerdict { .. } | Effect::FullySynced(_) => {}
+            Effect::UploadVerdict { number: lookup, verdict } => {
+                self.report(self.check_verdict(lookup, &verdict), Some(number));
+            }
+            Effect::FullySynced(_) => {}
         }
     }
 
@@ -471,6 +478,8 @@ impl CatalogRun<'_> {
 
     fn receive_store(&mut self, number: u16, event: StoreEvent) {
         if let StoreEvent::Applied { set, .. } | StoreEvent::Voted { set, .. } = &event {
+            let checked = self.check_archived(number, set);
+            self.report(checked, Some(number));
             for (write, settings) in self.keys.note_values(set.set()) {
                 self.report(self.check_coordinator(number, write, settings), Some(number));
                 self.fire_triggers(CatalogMoment::Written, number);

@@ -62,6 +62,7 @@ impl CatalogRun<'_> {
                 let put = KeyAction::Put { deadline_ms: 1_000, quorum: Quorum::Sloppy };
                 self.ask_for_key(node, key, put);
             }
+            CatalogStep::History { key, action } => self.use_history(node, key, action),
             CatalogStep::PutToAllOwners => self.ask_default_bucket(node, true),
             CatalogStep::GetFromOneOwner => self.ask_default_bucket(node, false),
             CatalogStep::GetVersions { key } => self.ask_for_key(node, key, KeyAction::GetVersions),

@@ -1,6 +1,7 @@
 //! Draws the catalog run of a seed. Half of them are random throughout, and the others vary a scripted failure.
 
 mod episodes;
+mod histories;
 
 use crate::plan::{
     CatalogEvent, CatalogKey, CatalogMoment, CatalogPlan, CatalogStep, CatalogTrigger, NetworkPlan,
@@ -10,13 +11,15 @@ use crate::streams::{Purpose, Stream};
 /// When the buckets have been created, and the workload begins.
 const BEGIN_US: u32 = 300_000;
 
-/// One seed in four has a catalog run.
+/// One seed in four has a catalog run that changes buckets, and one in sixteen has one with long histories.
 pub(super) fn plan(seed: u64) -> Option<CatalogPlan> {
-    if seed % 4 != 1 {
+    let has_histories = seed % 16 == 10;
+    if seed % 4 != 1 && !has_histories {
         return None;
     }
     let mut draft = Draft::new(Stream::new(seed, Purpose::CatalogPlan, 0));
     match seed % 8 {
+        _ if has_histories => draft.draw_histories(),
         1 => draft.draw_everything(),
         _ => draft.draw_episode(seed / 8),
     }

@@ -11,6 +11,9 @@ use crate::limits;
 /// With a larger error, a value's expiry would no longer show which settings its write has used.
 const MAX_CLOCK_ERROR_S: u16 = 3_600;
 
+/// The bucket of [`CatalogStep::History`].
+pub const HISTORY_BUCKET: u8 = 1;
+
 /// The cluster and the events of a catalog run.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -161,6 +164,13 @@ pub enum CatalogStep {
         /// The key.
         key: CatalogKey,
     },
+    /// Uses a key with a long history, in [`HISTORY_BUCKET`].
+    History {
+        /// The key's number. No other step uses these keys.
+        key: u8,
+        /// The request.
+        action: HistoryAction,
+    },
     /// Writes the key of the bucket `default` with W = N, if the node serves clients.
     PutToAllOwners,
     /// Reads that key with R = 1, if the node serves clients.
@@ -278,6 +288,31 @@ pub enum CatalogStep {
     LoseMajority,
     /// Replaces the directories of all nodes, but not their logs. That ends the run.
     LoseDirectories,
+}
+
+/// A request for a key with a long history. Those for a version choose one that a client knows.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum HistoryAction {
+    /// Adds a small value.
+    Put {
+        /// Its length.
+        bytes: u32,
+    },
+    /// Adds a large value, without storing its fragments.
+    Upload,
+    /// Removes a version.
+    Remove,
+    /// Reads the current value.
+    Get,
+    /// Reads a version.
+    GetVersion,
+    /// Reads all versions, as a backup does.
+    GetState,
+    /// Asks whether the fragments of a version are needed.
+    LookUpUpload,
+    /// Looks for unneeded contents in the node's archives.
+    Sweep,
 }
 
 /// A key in a catalog run.

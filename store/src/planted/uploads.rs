@@ -71,6 +71,7 @@ impl UploadBug {
             expires_at_ms: None,
             large: Some(Box::new(Large::Open { begun_ms: 0 })),
             about: About::default(),
+            archived: None,
             surplus: Surplus::NONE,
         };
         let begun = Dot::new(upload, 1);

@@ -12,6 +12,7 @@
 
 use std::collections::VecDeque;
 
+use kvorum_protocol::version::ArchiveId;
 use kvorum_protocol::{Record, RecordKey, Space};
 
 use super::table::{Body, Entry, Placed, Slot, Synced};
@@ -141,7 +142,8 @@ impl Shard {
                     true => self.hints.note(record, self.now.mono_ns),
                     false => {
                         self.note_tombstone(record);
-                        self.report_replaced_large_values(slot, Some(record));
+                        self.note_history(record);
+                        self.report_replaced_contents(slot, Some(record));
                     }
                 }
                 Body::Record(record.clone())
@@ -152,6 +154,7 @@ impl Shard {
                     false => {
                         self.doubts.keys.remove(key);
                         self.tombstones.overgrown.remove(key);
+                        self.long_histories.remove(key);
                     }
                 }
                 self.purge.add_marker();
@@ -178,23 +181,31 @@ impl Shard {
 
     /// Call this before the record in a slot is replaced by `next`, or removed. A write that replaces a large value always reads the old
     /// record, because only a version of the same actor is overwritten unread.
-    pub(super) fn report_replaced_large_values(
-        &mut self,
-        slot: Option<Slot>,
-        next: Option<&Record>,
-    ) {
+    pub(super) fn report_replaced_contents(&mut self, slot: Option<Slot>, next: Option<&Record>) {
         let before = self.table.record(slot).filter(|record| record.key.space == Space::Owned);
         let Some(before) = before else { return };
         let remaining = next.map_or(&[][..], |next| next.set.versions());
-        for (dot, version) in before.set.versions() {
-            if let Some(manifest) = version.manifest()
-                && remaining.binary_search_by_key(dot, |(dot, _)| *dot).is_err()
-            {
-                self.events.push_back(StoreEvent::LargeValueReplaced {
-                    key: before.key.key_hash(),
-                    upload: dot.actor,
-                    partitions: manifest.parts.iter().map(|part| part.partition).collect(),
-                });
+        for entry @ (dot, version) in before.set.versions() {
+            if version.large.is_none() && version.archived.is_none() {
+                continue;
+            }
+            let successor = remaining.binary_search_by_key(dot, |(dot, _)| *dot).ok();
+            // An expired value leaves a delete marker under its dot.
+            if successor.is_some_and(|index| remaining[index].1.size() >= version.size()) {
+                continue;
+            }
+            let partitions = match (version.manifest(), &version.archived) {
+                (Some(manifest), _) => Some(manifest.parts.iter().map(|it| it.partition).collect()),
+                (_, Some(archived)) => archived.large.map(|it| vec![it.partition]),
+                _ => None,
+            };
+            if let Some(partitions) = partitions {
+                let (key, upload) = (before.key.key_hash(), dot.actor);
+                self.events.push_back(StoreEvent::LargeValueReplaced { key, upload, partitions });
+            }
+            if version.archived.is_some() {
+                let (key, id) = (before.key.detached(), ArchiveId::of(entry));
+                self.events.push_back(StoreEvent::ArchivedVersionRemoved { key, id });
             }
         }
     }

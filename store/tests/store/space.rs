@@ -49,6 +49,7 @@ fn remove_version(store: &mut Store, name: &str) -> Token {
         condition: None,
         beneath: None,
         is_copy: false,
+        archived: None,
         operation: OperationId(1),
         about: Default::default(),
         versioning: Versioning::Enabled,

@@ -232,7 +232,8 @@ impl Store {
                 StoreEvent::Collecting { token, .. } => self.of(token).collecting = true,
                 StoreEvent::HintDropped { key } => self.dropped.push(key),
                 StoreEvent::HintReadable { targets } => self.readable.extend(targets),
-                StoreEvent::LargeValueReplaced { .. } => {}
+                StoreEvent::LargeValueReplaced { .. }
+                | StoreEvent::ArchivedVersionRemoved { .. } => {}
                 StoreEvent::Poisoned { reason } => self.poisoned = Some(reason),
                 StoreEvent::Damage(notice) => self.damage.push(notice),
                 StoreEvent::Closed => self.closed = true,

@@ -97,13 +97,22 @@ pub(super) async fn open(name: &str, (bucket, path): (&str, &str)) -> Outcome<Re
 fn check_timeouts() -> Outcome<()> {
     for name in env::vars_os().filter_map(|(name, _)| name.into_string().ok()) {
         let is_time = name.ends_with("_TIMEOUT") || name.ends_with("_INTERVAL");
-        let time = variable(&name).and_then(|it| humantime::parse_duration(&it).ok());
-        if name.starts_with("AWS_") && is_time && time.is_some_and(|it| it > LONGEST_TIMEOUT) {
+        if name.starts_with("AWS_") && is_time && variable(&name).is_some_and(|it| is_endless(&it))
+        {
             return Err(Failure::usage(format!("{name} is longer than 100 years"))
                 .advise("Write a time such as 600s."));
         }
     }
     Ok(())
+}
+
+/// The parser itself panics if the terms add up to just over its limit, so the sum is checked after each term.
+fn is_endless(time: &str) -> bool {
+    let is_too_long = |text| humantime::parse_duration(text).is_ok_and(|it| it > LONGEST_TIMEOUT);
+    let starts = time.match_indices(char::is_numeric).map(|(index, _)| index);
+    let mut ends =
+        starts.filter(|end| !time[..*end].ends_with(|it: char| it.is_numeric() || it == '.'));
+    ends.any(|end| is_too_long(&time[..end])) || is_too_long(time)
 }
 
 fn is_virtual_host(endpoint: &str, bucket: &str) -> bool {

@@ -178,7 +178,7 @@ impl BucketMirror {
         self.created.note_passed_guard(is_scan_due)
     }
 
-    /// Remembers the reported keys among these writes that have no value in the target yet.
+    /// Remembers the keys among these writes that have no value in the target yet.
     fn note_created(&self, writes: &[Wanted]) -> Outcome<()> {
         if self.overwrite {
             return Ok(());
@@ -186,7 +186,7 @@ impl BucketMirror {
         let mut keys = Vec::new();
         for Wanted { entry, found, .. } in writes {
             let is_new = found.as_ref().is_some_and(|it| !has_value(&it.versions));
-            if is_new && has_value(&entry.versions) && !self.marks().scanned.contains(&entry.key) {
+            if is_new && has_value(&entry.versions) {
                 keys.push(&entry.key);
             }
         }

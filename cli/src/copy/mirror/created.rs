@@ -5,8 +5,9 @@
 //!
 //! The file has eight bytes of each key's hash. It is synced before the keys are written, and removed when a scan has passed the guard.
 
+use std::collections::BTreeSet;
 use std::fs::File;
-use std::io::{self, Read, Write};
+use std::io::{self, Read, Seek, SeekFrom, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::PathBuf;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -15,7 +16,6 @@ use kvorum_protocol::{ContentHash, Key};
 
 use crate::copy::mirror::state::remove_if_present;
 use crate::terminal::failure::{Failure, Outcome};
-use crate::terminal::files::open_state;
 
 type KeyHash = [u8; 8];
 
@@ -72,16 +72,33 @@ impl CreatedKeys {
         if is_scan_due { Ok(()) } else { remove_if_present(&self.path) }
     }
 
-    /// Returns a function that says whether a key is among them.
-    pub(super) fn read(&self) -> Outcome<impl Fn(&Key) -> bool + use<>> {
+    /// Adds the keys that were saved since the previous call.
+    pub(super) fn read_into(&self, set: &mut CreatedSet) -> io::Result<()> {
         let _lock = self.has_passed();
+        let mut file = match File::open(&self.path) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
+            opened => opened?,
+        };
         let mut bytes = Vec::new();
-        if let Some(mut file) = open_state(&self.path)? {
-            let read = file.read_to_end(&mut bytes);
-            read.map_err(|error| Failure::file("read", &self.path, &error))?;
-        }
-        bytes.as_chunks_mut::<8>().0.sort_unstable();
-        Ok(move |key: &Key| bytes.as_chunks().0.binary_search(&hash_of(key)).is_ok())
+        file.seek(SeekFrom::Start(set.read_bytes))?;
+        file.read_to_end(&mut bytes)?;
+        let (hashes, _) = bytes.as_chunks();
+        set.read_bytes += size_of_val(hashes) as u64;
+        set.hashes.extend(hashes);
+        Ok(())
+    }
+}
+
+/// The created keys, as far as they were read.
+#[derive(Default)]
+pub(super) struct CreatedSet {
+    hashes: BTreeSet<KeyHash>,
+    read_bytes: u64,
+}
+
+impl CreatedSet {
+    pub(super) fn contains(&self, key: &Key) -> bool {
+        self.hashes.contains(&hash_of(key))
     }
 }
 
@@ -98,8 +115,15 @@ mod tests {
         File::options().append(true).open(&path).unwrap().write_all(b"cut").unwrap();
 
         let created = CreatedKeys::new(path);
-        let found = || [&first, &second, &late].map(created.read().unwrap());
+        let found_after = |mut set: CreatedSet| {
+            created.read_into(&mut set).unwrap();
+            [&first, &second, &late].map(|key| set.contains(key))
+        };
+        let found = || found_after(CreatedSet::default());
+        let mut earlier = CreatedSet::default();
+        created.read_into(&mut earlier).unwrap();
         created.add(&[&second], false).unwrap();
+        assert_eq!(found_after(earlier), [true, true, false]);
         created.note_passed_guard(true).unwrap();
         assert_eq!(found(), [true, true, false]);
         created.note_passed_guard(false).unwrap();

@@ -13,7 +13,7 @@
 use std::fs::{self, File};
 use std::io::{self, BufReader, BufWriter};
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use futures_util::future::{join, join_all};
 use kvorum_protocol::message::{KeyDigest, KeyState};
@@ -23,9 +23,10 @@ use tokio::time::sleep;
 use crate::copy::GUARDED_DELETES;
 use crate::copy::disks::Loss;
 use crate::copy::mirror::bucket::{BucketMirror, Copied};
+use crate::copy::mirror::created::CreatedSet;
 use crate::copy::mirror::key_file::KeyFile;
 use crate::copy::mirror::state::{Pair, read_pair, write_pair};
-use crate::copy::scan::{Batch, RETRY_PAUSE, Scan, expires_soon, has_value, lower};
+use crate::copy::scan::{Batch, KeyRange, RETRY_PAUSE, Scan, expires_soon, has_value, lower};
 use crate::keys::in_flight::InFlight;
 use crate::terminal::exit_code::ExitCode;
 use crate::terminal::failure::{Failure, Outcome};
@@ -34,6 +35,9 @@ use crate::terminal::output::units;
 
 /// A scan's batch also ends after skipping this many keys, whose pairs it holds.
 const SKIPPED_KEYS: usize = 10_000;
+
+/// How often a scan looks whether the source's nodes have answered a further poll.
+const POLL_CHECK_EVERY: Duration = Duration::from_millis(20);
 
 /// The keys of both clusters, as a scan has found them.
 struct FoundKeys {
@@ -91,13 +95,14 @@ struct Counts {
     all: Deletes,
     /// Without the keys that were [created](super::created) since a scan last passed the guard.
     older: Deletes,
+    created: CreatedSet,
 }
 
 impl Counts {
-    fn add(&mut self, is_deleted: bool, is_created: bool) {
+    fn add(&mut self, key: &Key, is_deleted: bool) {
         self.all.keys += usize::from(is_deleted);
         self.all.of += 1;
-        if !is_created {
+        if !self.created.contains(key) {
             self.older.keys += usize::from(is_deleted);
             self.older.of += 1;
         }
@@ -122,9 +127,11 @@ impl BucketMirror {
         let mut found = self.compare(follows_loss).await.map_err(unwritable)?;
         let at_worst = Deletes { keys: found.extra.len(), of: found.extra.len() };
         let is_guarded = !self.overwrite && !self.only_compares;
+        if is_guarded && found.extra.len() + found.missing.len() > 0 {
+            self.await_poll().await;
+        }
         if is_guarded && self.are_too_many(at_worst).await {
-            let is_created = self.created.read()?;
-            let counts = self.count_deletes(&mut found, is_created).await.map_err(unwritable)?;
+            let counts = self.count_deletes(&mut found).await.map_err(unwritable)?;
             for deletes in [counts.all, counts.older] {
                 if self.are_too_many(deletes).await {
                     return Err(self.refusal(deletes, self.guard.loss(&disks)));
@@ -153,6 +160,14 @@ impl BucketMirror {
         self.changes.queue().end_scan();
         self.status.count(|it| &mut it.scans);
         Ok(())
+    }
+
+    /// Waits until a gap during the listing would be known. The source may have been emptied behind the listing.
+    async fn await_poll(&self) {
+        let listed_ms = self.changes.now_ms();
+        while self.changes.queue().polled_ms() <= listed_ms {
+            sleep(POLL_CHECK_EVERY).await;
+        }
     }
 
     async fn are_too_many(&self, deletes: Deletes) -> bool {
@@ -362,43 +377,60 @@ impl BucketMirror {
 
     /// Counts the keys that have a value only in the target, without those whose deletion the source has reported during the scan. The
     /// totals omit the keys that have only delete markers, or expire soon.
-    async fn count_deletes(
-        &self,
-        found: &mut FoundKeys,
-        is_created: impl Fn(&Key) -> bool,
-    ) -> io::Result<Counts> {
+    async fn count_deletes(&self, found: &mut FoundKeys) -> io::Result<Counts> {
         let listed_ms = self.changes.now_ms();
         while self.changes.queue().read_through_ms() <= listed_ms {
             sleep(RETRY_PAUSE).await;
         }
-        let target = &self.copier.target.range;
-        let is_lasting = |state: &KeyState| {
-            has_value(&state.versions) && !expires_soon(&state.versions, target.client.time_ms())
-        };
         let mut counts = Counts::default();
         for keys in found.extra.batches()? {
-            let keys = keys?;
-            let (ours, theirs) = join(self.source.read(&keys), target.read(&keys)).await;
-            for (key, (ours, theirs)) in keys.iter().zip(ours.into_iter().zip(theirs)) {
-                match theirs {
-                    Ok(state) if !is_lasting(&state) => {}
-                    // A key that cannot be read counts too, so that the guard errs towards stopping.
-                    _ => counts.add(!ours.is_ok_and(|it| has_value(&it.versions)), is_created(key)),
-                }
-            }
+            self.count(&keys?, true, &mut counts).await?;
         }
+        let follows_gap = self.changes.queue().is_scan_due();
         for keys in found.shared.batches()? {
             // Once the deletes are no majority, the exact totals do not matter.
             if !counts.all.are_most() && !counts.older.are_most() {
                 break;
             }
-            let keys = keys?;
-            for (key, state) in keys.iter().zip(target.read(&keys).await) {
-                if state.is_ok_and(|it| is_lasting(&it)) {
-                    counts.add(false, is_created(key));
-                }
-            }
+            self.count(&keys?, follows_gap, &mut counts).await?;
         }
         Ok(counts)
+    }
+
+    /// Adds the target's keys among these to the counts. They are read in the source too if it `may_lack` them.
+    async fn count(&self, keys: &[Key], may_lack: bool, counts: &mut Counts) -> io::Result<()> {
+        let target = &self.copier.target.range;
+        let doubted = if may_lack { keys } else { &[] };
+        let (ours, theirs) = join(
+            self.read_when_available(&self.source, doubted),
+            self.read_when_available(target, keys),
+        )
+        .await;
+        // A key is saved before it is created, so this covers all that were just read.
+        self.created.read_into(&mut counts.created)?;
+        let now_ms = target.client.time_ms();
+        for (index, (key, theirs)) in keys.iter().zip(theirs).enumerate() {
+            // A corrupt key counts as a value in the target, and as none in the source, so that the guard errs towards stopping.
+            if theirs.is_ok_and(|it| !has_value(&it.versions) || expires_soon(&it.versions, now_ms))
+            {
+                continue;
+            }
+            let is_missing =
+                |ours: &Outcome<KeyState>| !ours.as_ref().is_ok_and(|it| has_value(&it.versions));
+            counts.add(key, ours.get(index).is_some_and(is_missing));
+        }
+        Ok(())
+    }
+
+    /// Reads keys, however long their cluster is unavailable.
+    async fn read_when_available(&self, range: &KeyRange, keys: &[Key]) -> Vec<Outcome<KeyState>> {
+        loop {
+            let states = range.read(keys).await;
+            let mut failures = states.iter().filter_map(|state| state.as_ref().err());
+            match failures.find(|it| !matches!(it.code(), ExitCode::Damaged | ExitCode::NotFound)) {
+                Some(failure) => self.pause_after(failure.clone()).await,
+                None => return states,
+            }
+        }
     }
 }

@@ -81,6 +81,16 @@ impl Comparison {
         Ok(None)
     }
 
+    /// The index of the first wanted value that `found` stands for.
+    pub(super) async fn position(self, wanted: &[&Value], found: &Value) -> Outcome<Option<usize>> {
+        for (index, value) in wanted.iter().enumerate() {
+            if self.holds(value, found).await? {
+                return Ok(Some(index));
+            }
+        }
+        Ok(None)
+    }
+
     fn are_alike(self, wanted: &Value, found: &Value) -> bool {
         let has_time = self.times && wanted.is_plain && wanted.about.written_ms.is_some();
         let is_on_time = !has_time || wanted.about.written_ms == found.about.written_ms;

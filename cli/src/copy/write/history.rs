@@ -4,6 +4,8 @@
 //! beneath it. Only then are the other versions removed. So readers of the target see either its earlier current value or the wanted one,
 //! even if the copy is interrupted. A full key has room for one copied version, and loses the unneeded ones in between.
 //!
+//! The newest version has a tag until all others are beneath it. That tells an interrupted copy from a history whose versions were removed.
+//!
 //! A cluster of an earlier release can add a version only as the newest. It gets the oldest first, and each is current for a moment.
 
 use std::collections::VecDeque;
@@ -11,10 +13,10 @@ use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
 use kvorum_client::{OperationError, PutError};
-use kvorum_protocol::{Dot, RequestError, VersionEdit};
+use kvorum_protocol::{About, Dot, RequestError, Tag, VersionEdit};
 
 use crate::copy::write::compare::{Comparison, Difference, Metadata};
-use crate::copy::write::value::Value;
+use crate::copy::write::value::{INCOMPLETE_TAG, Value};
 use crate::copy::write::{Done, Existing, KeyWrite, Put};
 use crate::terminal::failure::Outcome;
 
@@ -29,6 +31,8 @@ struct Plan<'v> {
     insertions: Vec<&'v Value>,
     /// The target's newest version, if it stays above the insertions.
     kept_newest: Option<&'v Value>,
+    /// That version is equal to the newest wanted one.
+    reuses_newest: bool,
     removals: Vec<&'v Value>,
     /// Versions that the source may have lost, and that are added again above older ones. They are removed only after that.
     moved: Vec<&'v Value>,
@@ -42,12 +46,13 @@ impl<'v> Plan<'v> {
         self.removals.last().is_some_and(|it| it.dot == newest.dot)
     }
 
-    /// Whether it does more than add newer versions, or complete an interrupted copy.
+    /// Whether it does more than add versions. An insertion changes the newest version's revision, which applications may know, and may undo
+    /// a removal. It is allowed only beneath a version that the source has lost.
     fn changes_existing(&self, wanted_newest: &Value) -> bool {
-        let alters_history =
-            self.kept_newest.is_some_and(|it| !may_be_incomplete_copy(it, wanted_newest));
+        let moves_newest =
+            self.kept_newest.is_some_and(|it| self.reuses_newest || it.dot == wanted_newest.dot);
         let removes_intact = self.removals.iter().any(|it| !it.is_known_lost());
-        alters_history || removes_intact || !self.retags.is_empty() || !self.moved.is_empty()
+        moves_newest || removes_intact || !self.retags.is_empty() || !self.moved.is_empty()
     }
 
     /// Adds a version of the target to the appends, if it was written between two of them. The older one would otherwise end above it.
@@ -73,7 +78,7 @@ impl<'v> Plan<'v> {
 #[derive(Clone, Copy)]
 enum Place {
     /// It becomes the newest. The revision is that of the current value, or 0 if there is none.
-    Above(u64),
+    Above { current: u64, is_incomplete: bool },
     /// Beneath the newest version, which has this revision.
     Beneath(u64),
 }
@@ -86,11 +91,20 @@ struct Remaining<'v> {
     newest: Option<Dot>,
 }
 
-/// Whether an interrupted copy may be why versions are missing beneath the target's newest one. `same` is that version in the source.
-///
-/// Otherwise they were removed on purpose. An insertion would also change the revision of an original, which applications may know.
-fn may_be_incomplete_copy(newest: &Value, same: &Value) -> bool {
-    newest.dot != same.dot && !newest.follows_removed
+fn incomplete_tag() -> Tag {
+    Tag { name: INCOMPLETE_TAG.to_owned(), value: String::new() }
+}
+
+/// The metadata with the tag of an incomplete history, unless it has no room for that.
+fn tagged_incomplete(about: &About) -> Option<About> {
+    Some(about.retagged(INCOMPLETE_TAG, &[incomplete_tag()])).filter(About::is_valid)
+}
+
+/// The wanted versions that were written after one that the source lacks, the oldest first. A null version would replace a `found` one.
+fn written_after<'v>(wanted: &[&'v Value], there: &Value, found: &[Value]) -> Vec<&'v Value> {
+    let has_null = found.iter().any(|it| it.is_null);
+    let later = wanted.iter().rev().filter(|it| it.about.written_ms > there.about.written_ms);
+    later.filter(|it| !(it.is_null && has_null)).copied().collect()
 }
 
 fn revision_of(found: &Value) -> u64 {
@@ -106,15 +120,19 @@ impl KeyWrite<'_> {
         loop {
             let is_lost = |value: &&Value| value.dot.is_some_and(|dot| self.lost.contains(&dot));
             let (lost, intact): (Vec<&Value>, Vec<&Value>) = wanted.iter().partition(is_lost);
+            let is_newest_lost = wanted.first().as_ref().is_some_and(is_lost);
             if intact.is_empty() && !lost.is_empty() {
                 // The target's older values are better than none.
                 return Ok(self.done());
             }
             let found =
                 self.target.found(self.key, &self.target.range.read_one(self.key).await?.versions);
+            let keeps = self.policy().existing != Existing::Replace && !wanted.is_empty();
+            if keeps && std::mem::take(&mut may_fill_gap) && self.fill_gap(&intact, &found).await? {
+                continue;
+            }
             let mut plan =
                 self.plan(intact.clone(), &found, lost.iter().any(|it| it.is_null)).await?;
-            let is_newest_lost = wanted.first().as_ref().is_some_and(is_lost);
             // A key has one null version, so the source's has replaced the target's, whatever their times.
             let is_replaced = |there: &Value| there.is_null && intact.iter().any(|it| it.is_null);
             match (found.first(), intact.first()) {
@@ -128,17 +146,14 @@ impl KeyWrite<'_> {
                 (found_newest, _) => self.put_newest_first(&mut plan, found_newest).await?,
             }
             let current = found.first().filter(|it| !it.is_marker);
-            if self.policy().existing != Existing::Replace && !wanted.is_empty() {
+            if keeps {
                 if plan.changes_existing(&wanted[0]) {
                     self.keeps_lost_version = found.iter().any(Value::is_known_lost);
-                    if std::mem::take(&mut may_fill_gap) && self.fill_gap(&intact, &found).await? {
-                        continue;
-                    }
                     plan = match current {
                         Some(current) => self.plan_newer(&intact, current, &found).await?,
                         None if wanted[0].is_marker => return Ok(Done::Kept),
                         None if has_undeleted => return Ok(self.done()),
-                        None => match self.undelete(&wanted[0]).await? {
+                        None => match self.undelete(&wanted[0], &intact, &found).await? {
                             // Newer versions than the delete marker may be missing beneath it.
                             Done::Written => {
                                 (has_undeleted, may_fill_gap) = (true, true);
@@ -176,16 +191,20 @@ impl KeyWrite<'_> {
         Ok(plan)
     }
 
-    /// Completes a [`KeyWrite::plan_newer`] that was interrupted after its newest version. Returns whether versions were missing beneath it.
+    /// Completes a copy that was interrupted after its newest version. Returns whether there was one.
     async fn fill_gap(&mut self, wanted: &[&Value], found: &[Value]) -> Outcome<bool> {
-        let [newest, beneath, ..] = found else { return Ok(false) };
-        let Some(newer) = self.newer_than(wanted, newest, found).await? else { return Ok(false) };
-        let (same, older) = (wanted[newer.len()], &wanted[newer.len() + 1..]);
-        if !may_be_incomplete_copy(newest, same) || newest.is_marker {
-            return Ok(false);
-        }
-        let insertions = self.newer_than(older, beneath, found).await?.unwrap_or_default();
-        if insertions.is_empty() || !self.can_insert().await? {
+        let Some(newest) = found.first().filter(|it| it.is_incomplete) else { return Ok(false) };
+        let index = self.comparison().position(wanted, newest).await;
+        let Some(index) = index.map_err(|it| self.unread(it))? else { return Ok(false) };
+        let older = &wanted[index + 1..];
+        let insertions = match found.get(1) {
+            Some(beneath) => match self.newer_than(older, beneath, found).await? {
+                Some(newer) => newer,
+                None => written_after(older, beneath, found),
+            },
+            None => older.iter().rev().copied().collect(),
+        };
+        if !self.can_insert().await? {
             return Ok(false);
         }
         let plan = Plan { insertions, kept_newest: Some(newest), ..Plan::default() };
@@ -228,11 +247,23 @@ impl KeyWrite<'_> {
     }
 
     /// Gives a deleted key its value back, as a new version that replaces no other.
-    async fn undelete(&mut self, current: &Value) -> Outcome<Done> {
+    async fn undelete(
+        &mut self,
+        current: &Value,
+        wanted: &[&Value],
+        found: &[Value],
+    ) -> Outcome<Done> {
+        let newer = match found.first() {
+            Some(marker) => self.newer_than(wanted, marker, found).await?.unwrap_or_default(),
+            None => Vec::new(),
+        };
+        let is_incomplete = newer.len() > 1 && self.can_insert().await?;
+        let about = tagged_incomplete(&current.about).filter(|_| is_incomplete);
+        let about = about.unwrap_or_else(|| current.about.clone());
         let is_conditional = self.target.needs_condition(false, false);
         let put = self.put(current, None, |put| match is_conditional {
-            true => put.if_absent(),
-            false => put.version(false, false),
+            true => put.about(about.clone()).if_absent(),
+            false => put.about(about.clone()).version(false, false),
         });
         match put.await? {
             Put::Stored(_) | Put::Lost => Ok(self.done()),
@@ -296,7 +327,7 @@ impl KeyWrite<'_> {
             && plan.removes(there)
             && self.comparison().holds(newest, there).await.map_err(|it| self.unread(it))?
         {
-            plan.kept_newest = plan.removals.pop();
+            (plan.kept_newest, plan.reuses_newest) = (plan.removals.pop(), true);
             plan.keep(there, newest);
         } else {
             plan.appends.push(newest);
@@ -338,22 +369,30 @@ impl KeyWrite<'_> {
     /// Returns false if it has stopped at a lost version.
     async fn apply(&mut self, plan: Plan<'_>, found_newest: Option<&Value>) -> Outcome<bool> {
         let Plan { retags, appends, insertions, kept_newest, removals, moved, .. } = plan;
+        // An earlier copy was interrupted, and its newest version stays.
+        let tagged = found_newest.filter(|it| it.is_incomplete && appends.is_empty());
         for (there, wanted) in retags {
-            self.edit(
-                there,
-                VersionEdit::Retag { prefix: String::new(), tags: wanted.about.tags().to_vec() },
-            )
-            .await?;
+            let is_tagged = tagged.is_some_and(|it| it.dot == there.dot);
+            let about = tagged_incomplete(&wanted.about).filter(|_| is_tagged);
+            let tags = about.as_ref().unwrap_or(&wanted.about).tags().to_vec();
+            self.edit(revision_of(there), VersionEdit::Retag { prefix: String::new(), tags })
+                .await?;
         }
+        let has_room = |it: &Value| tagged_incomplete(&it.about).is_some();
+        if let Some(kept) = kept_newest.filter(|it| !it.is_incomplete && has_room(it)) {
+            self.tag_incomplete(revision_of(kept), true).await?;
+        }
+        let has_insertions = !insertions.is_empty();
         let mut remaining = Remaining {
             additions: appends.iter().chain(&insertions).copied().collect(),
             removals,
             newest: found_newest.and_then(|it| it.dot),
         };
         let mut current = found_newest.filter(|it| !it.is_marker).map_or(0, revision_of);
-        let mut newest = kept_newest.map(revision_of);
+        let mut newest = kept_newest.or(tagged).map(revision_of);
         for version in appends {
-            match self.add_next(Place::Above(current), &mut remaining).await? {
+            let place = Place::Above { current, is_incomplete: has_insertions };
+            match self.add_next(place, &mut remaining).await? {
                 Put::Stored(dot) => {
                     newest = Some(dot.counter);
                     current = if version.is_marker { 0 } else { dot.counter };
@@ -372,9 +411,12 @@ impl KeyWrite<'_> {
                 _ => {}
             }
         }
+        if let Some(newest) = newest.filter(|_| has_insertions || tagged.is_some()) {
+            self.tag_incomplete(newest, false).await?;
+        }
         // The newest goes last, so that no older value becomes current meanwhile.
         for there in moved.into_iter().chain(remaining.removals) {
-            self.edit(there, VersionEdit::Remove).await?;
+            self.edit(revision_of(there), VersionEdit::Remove).await?;
         }
         Ok(true)
     }
@@ -387,13 +429,19 @@ impl KeyWrite<'_> {
         let is_null = version.is_null;
         let is_marker = version.is_marker;
         let is_conditional = self.target.needs_condition(is_null, is_marker);
+        let about = match place {
+            Place::Above { is_incomplete: true, .. } => tagged_incomplete(&version.about),
+            _ => None,
+        };
+        let about = about.unwrap_or_else(|| version.about.clone());
         loop {
             let put = self.put(version, copy, |put| {
                 let put = match place {
                     Place::Beneath(newest) => put.old_version(is_null, is_marker, newest),
-                    Place::Above(current) if is_conditional => put.if_revision(current),
-                    Place::Above(_) => put.version(is_null, is_marker),
+                    Place::Above { current, .. } if is_conditional => put.if_revision(current),
+                    Place::Above { .. } => put.version(is_null, is_marker),
                 };
+                let put = put.about(about.clone());
                 // A node accepts a value that has just expired only in a retry. It then expires there as it did in the source.
                 if version.expires_at_ms.is_some() { put.retry() } else { put }
             });
@@ -401,7 +449,7 @@ impl KeyWrite<'_> {
                 Put::Overtaken => return Err(self.contended()),
                 Put::NoRoom(failure) => {
                     let unneeded = self.take_unneeded(remaining).await?.ok_or(failure)?;
-                    self.edit(unneeded, VersionEdit::Remove).await?;
+                    self.edit(revision_of(unneeded), VersionEdit::Remove).await?;
                 }
                 put @ (Put::Stored(_) | Put::Expired | Put::Lost) => {
                     remaining.additions.pop_front();
@@ -428,8 +476,13 @@ impl KeyWrite<'_> {
         Ok(Some(unneeded))
     }
 
-    async fn edit(&mut self, version: &Value, edit: VersionEdit) -> Outcome<()> {
-        let revision = revision_of(version);
+    /// Sets or removes the tag of an incomplete history.
+    async fn tag_incomplete(&mut self, revision: u64, is_incomplete: bool) -> Outcome<()> {
+        let tags = Vec::from_iter(is_incomplete.then(incomplete_tag));
+        self.edit(revision, VersionEdit::Retag { prefix: INCOMPLETE_TAG.to_owned(), tags }).await
+    }
+
+    async fn edit(&mut self, revision: u64, edit: VersionEdit) -> Outcome<()> {
         match self.bucket.edit_version(self.key.to_bytes(), revision, edit, None).await {
             Ok(_) => self.has_written = true,
             // A new null version has already replaced the old one.

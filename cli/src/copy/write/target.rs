@@ -282,6 +282,9 @@ impl Copier {
             .await?
             .is_empty());
         }
+        if theirs.first().is_some_and(|newest| newest.is_incomplete) {
+            return Ok(false);
+        }
         for (ours, theirs) in ours.iter().zip(&theirs) {
             if !comparison.holds(ours, theirs).await? {
                 return Ok(false);

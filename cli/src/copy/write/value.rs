@@ -17,6 +17,9 @@ use crate::copy::write::pieces::{self, Incoming, Pieces};
 use crate::terminal::exit_code::ExitCode;
 use crate::terminal::failure::Outcome;
 
+/// The tag of a key's newest version while older ones are being copied beneath it. It is not copied itself.
+pub(super) const INCOMPLETE_TAG: &str = ":incomplete";
+
 /// The most fingerprints to remember.
 const FINGERPRINTS: usize = 100_000;
 
@@ -86,8 +89,8 @@ pub(crate) struct Value {
     pub(super) about: About,
     pub(super) is_null: bool,
     pub(super) is_marker: bool,
-    /// See [`KeyVersion::follows_removed`].
-    pub(super) follows_removed: bool,
+    /// It has the [`INCOMPLETE_TAG`], which `about` omits.
+    pub(super) is_incomplete: bool,
     /// Its name in the cluster that it was read from. A file has none.
     pub(super) dot: Option<Dot>,
 }
@@ -120,7 +123,7 @@ impl Value {
             about,
             is_null: true,
             is_marker: false,
-            follows_removed: false,
+            is_incomplete: false,
             dot: None,
         }
     }
@@ -133,6 +136,7 @@ impl Value {
         values: &Arc<LargeValues>,
     ) -> Value {
         let value = &version.value;
+        let is_incomplete = value.about.tag(INCOMPLETE_TAG).is_some();
         let large = value.large.is_some().then(|| {
             let values = Arc::clone(values);
             let key = key.clone();
@@ -144,10 +148,14 @@ impl Value {
             large,
             is_plain: rule.is_plain(),
             expires_at_ms: value.expires_at_ms,
-            about: value.about.clone(),
+            about: if is_incomplete {
+                value.about.retagged(INCOMPLETE_TAG, &[])
+            } else {
+                value.about.clone()
+            },
             is_null: version.is_null,
             is_marker: version.is_marker,
-            follows_removed: version.follows_removed,
+            is_incomplete,
             dot: Some(value.dot),
         }
     }

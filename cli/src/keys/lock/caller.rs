@@ -68,7 +68,14 @@ fn start_guard() -> io::Result<Pid> {
     let mut guard = Command::new(program);
     guard.arg0(&*GUARD_NAME.to_string_lossy()).args(arguments.iter().skip(1));
     guard.env(CALLER_VARIABLE, getpid().as_raw_pid().to_string());
+    start_by_fork(&mut guard);
     Ok(Pid::from_child(&guard.spawn()?))
+}
+
+/// The parent of a `vfork` cannot be stopped. If Ctrl-Z stopped the child before its `exec`, the shell would wait for good.
+#[allow(unsafe_code)] // The closure does nothing.
+fn start_by_fork(command: &mut Command) {
+    unsafe { command.pre_exec(|| Ok(())) };
 }
 
 /// The arguments with which the program was started. If it is the dynamic loader, `args_os` lacks the loader's own.

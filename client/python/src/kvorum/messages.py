@@ -904,6 +904,7 @@ class GetState:
     key: bytes
     stored: bool
     options: Options
+    manifests_through: int | None = None
 
 
 @dataclass(frozen=True)
@@ -1411,6 +1412,22 @@ class CatalogStatus:
 
 
 @dataclass(frozen=True)
+class LongHistory:
+    """A key that is near the limit of its versions."""
+
+    bucket: BucketName
+    key: bytes
+    versions: int
+
+
+@dataclass(frozen=True)
+class LongHistories:
+    """Some of a node's keys that are near the limit of their versions."""
+
+    keys: tuple[LongHistory, ...]
+
+
+@dataclass(frozen=True)
 class CorruptKey:
     """The key of a corrupt record."""
 
@@ -1452,6 +1469,7 @@ class StatusDone:
     log: LogStatus | None = None
     departed: tuple[DepartedNode, ...] = ()
     cancelled_changes: int = 0
+    long_histories: LongHistories | None = None
 
 
 @dataclass(frozen=True)
@@ -1735,8 +1753,6 @@ class KeyVersion(Generic[Data]):
     is_marker: bool
     added_ms: int = 0
     """When it was added to this cluster, by its writer's clock, or 0."""
-    follows_removed: bool = False
-    """A client has removed a version that came directly before it."""
 
     @property
     def revision(self) -> int:

@@ -11,9 +11,10 @@
 use std::collections::BTreeSet;
 
 use kvorum_protocol::message::{
-    GetValue, Repair, RepairDone, RepairedOwner, RepairedValue, Request, RequestOptions, Response,
+    GetValue, GetVersions, Repair, RepairDone, RepairedOwner, RepairedValue, Request,
+    RequestOptions, Response,
 };
-use kvorum_protocol::{Coding, Dot, Manifest, Part, PartId, RecordKey};
+use kvorum_protocol::{Coding, Dot, Manifest, Part, PartId, RecordKey, Versioning};
 use kvorum_ring::NodeId;
 use kvorum_store::clock::NS_PER_MS;
 
@@ -27,6 +28,8 @@ const VALUES_AT_ONCE: usize = limits::FRAGMENT_JOBS / 8;
 enum Phase {
     Repairing,
     Reading(RepairDone),
+    /// Reads an archived manifest. These values follow.
+    Loading(RepairDone, Vec<GetValue>),
     Asking(RepairDone),
 }
 
@@ -121,14 +124,39 @@ impl RepairValues {
         self.surveyed = end;
     }
 
-    /// Asks all members about the large values of the repaired record.
-    fn look(&mut self, turn: &mut Turn<'_>, done: RepairDone, values: Vec<GetValue>) -> Progress {
+    /// Takes the manifests of these values. Those that are left out are read one after the other, because they may be archived.
+    fn load(
+        &mut self,
+        turn: &mut Turn<'_>,
+        done: RepairDone,
+        mut values: Vec<GetValue>,
+    ) -> Progress {
         let members: BTreeSet<NodeId> = turn.view.members.iter().map(|member| member.id).collect();
-        let found = |value: GetValue| {
-            let (dot, fragments, silent) = (value.dot, BTreeSet::new(), members.clone());
-            value.large.map(|manifest| ValueFragments { dot, manifest, fragments, silent })
-        };
-        self.values = values.into_iter().filter_map(found).collect();
+        let has_history =
+            turn.view.bucket(&self.key.bucket).is_ok_and(|it| it.versioning() != Versioning::Off);
+        while let Some(value) = values.pop() {
+            if let Some(manifest) = value.large {
+                let (fragments, silent) = (BTreeSet::new(), members.clone());
+                self.values.push(ValueFragments { dot: value.dot, manifest, fragments, silent });
+            } else if has_history && value.size() > 0 {
+                let RecordKey { bucket, key, .. } = self.key.clone();
+                let options = RequestOptions {
+                    deadline_ms: self.half_ms(turn),
+                    ..RequestOptions::new(self.repair.options.operation)
+                };
+                let revision = Some(value.dot.counter);
+                turn.to_engine =
+                    Some(Request::GetVersions(GetVersions { bucket, key, revision, options }));
+                self.phase = Phase::Loading(done, values);
+                return Progress::Waiting;
+            }
+        }
+        self.values.sort_unstable_by_key(|value| value.dot);
+        self.look(turn, done)
+    }
+
+    /// Asks all members about the large values of the repaired record.
+    fn look(&mut self, turn: &mut Turn<'_>, done: RepairDone) -> Progress {
         (self.phase, self.asked) = (Phase::Asking(done), turn.reachable());
         *turn.alarm_ns = turn.now.after_ms(self.half_ms(turn).into());
         self.surveyed = 0;
@@ -202,12 +230,20 @@ impl Task for RepairValues {
         match (std::mem::replace(&mut self.phase, Phase::Repairing), response) {
             (Phase::Repairing, Response::Repair(done)) => self.read(turn, done),
             (Phase::Reading(done), Response::Get(read) | Response::Stored(read)) => {
-                self.look(turn, done, read.values)
+                self.load(turn, done, read.values)
+            }
+            (Phase::Loading(done, mut values), Response::Versions(read)) => {
+                values.extend(
+                    read.versions.into_iter().map(|it| it.value).find(|it| it.large.is_some()),
+                );
+                self.load(turn, done, values)
             }
             // A CRDT is never a large value.
-            (Phase::Reading(done), Response::Merged(_)) => self.look(turn, done, Vec::new()),
+            (Phase::Reading(done), Response::Merged(_)) => self.look(turn, done),
             // The read failed, so the values are unknown.
-            (Phase::Reading(done) | Phase::Asking(done), _) => turn.answer(Response::Repair(done)),
+            (Phase::Reading(done) | Phase::Loading(done, _) | Phase::Asking(done), _) => {
+                turn.answer(Response::Repair(done))
+            }
             (Phase::Repairing, refused) => turn.answer(refused),
         }
     }

@@ -435,10 +435,8 @@ impl Task for ReadRange {
         let upload = self.range.upload;
         let error = match response {
             Response::Get(done) | Response::Stored(done) => {
-                let holds = done
-                    .values
-                    .iter()
-                    .any(|value| value.large.is_some() && value.dot.actor == upload);
+                // An open upload has no size.
+                let holds = done.values.iter().any(|it| it.dot.actor == upload && it.size() > 0);
                 let is_everybody_here = turn.reaches_all();
                 match holds {
                     // The value was replaced, or this majority has not received it yet.

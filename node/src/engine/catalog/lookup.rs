@@ -97,7 +97,7 @@ impl RequestContext<'_> {
     /// Whether this node knows the request's bucket, if it has one. Fails if the bucket is closed.
     pub(crate) fn knows_bucket(&self, request: &Request) -> Result<bool, RequestError> {
         let Some(name) = request.bucket() else { return Ok(true) };
-        match self.view.buckets.get(name) {
+        match self.view.in_catalog(name) {
             Some(settings) if is_closed(settings) && !self.may_use_closed(request) => {
                 Err(bucket_closed(self.me))
             }

@@ -2,7 +2,7 @@
 //!
 //! This is the only place that derives a partition's owners and fallbacks from the preference lists and the phase of the epoch.
 
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 
 pub(crate) use kvorum_antientropy::walk::ClassPartition;
 use kvorum_protocol::message::{BucketSettings, Features, MergeRule, Request, RequestError};
@@ -14,6 +14,12 @@ use crate::engine::cluster::quorum::{Owners, Quorum, ReplicaSets};
 use crate::engine::kernel::events::EventKey;
 use crate::engine::planted::Planted;
 use crate::epoch::{CatalogPhase, Epoch};
+
+/// The settings of an archive, for each replication class: plain values that never expire, with majority quorums.
+static ARCHIVE_SETTINGS: LazyLock<Vec<BucketSettings>> = LazyLock::new(|| {
+    let settings = |class| BucketSettings { class: ClassId(class), ..BucketSettings::default() };
+    (0..=u8::MAX).map(settings).collect()
+});
 
 /// A member of the cluster as this node sees it.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -174,7 +180,7 @@ impl ClusterView {
     /// request stays with that generation. A name that is unknown here is left to the engine, which asks a majority.
     ///
     /// # Errors
-    /// [`RequestError::NoSuchBucket`] if the request names a generation that has been removed.
+    /// [`RequestError::NoSuchBucket`] if the request names a generation that has been removed, or an archive.
     pub fn resolve(&self, request: &mut Request) -> Result<Option<&BucketSettings>, RequestError> {
         let Some(name) = request.bucket_mut() else { return Ok(None) };
         match catalog::find_bucket(&self.buckets, name) {
@@ -184,7 +190,7 @@ impl ClusterView {
                 }
                 Ok(Some(settings))
             }
-            None if name.generation().is_some() && self.is_removed(name) => {
+            None if name.is_archive() || name.generation().is_some() && self.is_removed(name) => {
                 Err(RequestError::NoSuchBucket)
             }
             None => Ok(None),
@@ -203,9 +209,18 @@ impl ClusterView {
         member.map_or_else(|| node.to_string(), |member| member.name.clone())
     }
 
-    /// A bucket's settings.
+    /// The settings for the records under a name, which may be an archive's.
     pub(crate) fn bucket(&self, name: &BucketName) -> Result<&BucketSettings, RequestError> {
-        self.buckets.get(name).ok_or(RequestError::NoSuchBucket)
+        if let Some(settings) = self.buckets.get(name) {
+            return Ok(settings);
+        }
+        let class = self.in_catalog(name).ok_or(RequestError::NoSuchBucket)?.class;
+        Ok(&ARCHIVE_SETTINGS[usize::from(class.0)])
+    }
+
+    /// The catalog's entry for a bucket or its archive. An archive is closed and removed together with its bucket.
+    pub(crate) fn in_catalog(&self, name: &BucketName) -> Option<&BucketSettings> {
+        self.buckets.get(name).or_else(|| self.buckets.get(&*name.in_catalog()))
     }
 
     /// Whether a bucket exists and has the rule `consensus`.
@@ -220,12 +235,12 @@ impl ClusterView {
 
     /// Whether a bucket accepts no more writes: it is closed or removed.
     pub(crate) fn is_ending(&self, name: &BucketName) -> bool {
-        self.buckets.get(name).map_or_else(|| self.is_removed(name), catalog::is_closed)
+        self.in_catalog(name).map_or_else(|| self.is_removed(name), catalog::is_closed)
     }
 
     /// The revision of a bucket's settings, if the bucket is known.
     pub(crate) fn revision_of(&self, name: &BucketName) -> Option<u64> {
-        self.buckets.get(name).map(catalog::revision_of)
+        self.in_catalog(name).map(catalog::revision_of)
     }
 
     /// Whether a bucket was changed or removed after this revision of the catalog.

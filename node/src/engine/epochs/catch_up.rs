@@ -120,7 +120,7 @@ impl Engine {
 
     /// Whether this node must adopt the sender's catalog before it handles a message.
     fn awaits_catalog(&self, now: Now, message: &PeerMessage) -> bool {
-        let is_unknown = |bucket| !self.view.buckets.contains_key(bucket);
+        let is_unknown = |bucket| self.view.in_catalog(bucket).is_none();
         match message {
             // Their senders would wait until their deadlines. Both handlers allow for a catalog that lags.
             PeerMessage::AskFloor { .. } | PeerMessage::Forward { .. }

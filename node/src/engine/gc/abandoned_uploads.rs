@@ -42,7 +42,7 @@ impl Abandoned {
 }
 
 impl Engine {
-    /// Starts a search if one is due and this node has the lowest reachable id.
+    /// Starts a search if one is due and this node has the lowest reachable id. Every node sweeps its archives at the same interval.
     pub(crate) fn start_upload_cleanup(&mut self, now: Now) {
         let every_ms = self.abandoned.every_ms;
         if every_ms == 0 {
@@ -54,6 +54,7 @@ impl Engine {
             return;
         }
         self.abandoned.next_ns = Some(now.after_ms(every_ms));
+        self.begin_archive_sweep(now);
         let is_lowest = self.peers.all_up().iter().all(|peer| *peer > self.me);
         if is_lowest {
             self.begin_search(now, limits::UPLOAD_AGE_MS);

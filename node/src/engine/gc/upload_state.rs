@@ -33,7 +33,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use kvorum_protocol::message::{
-    Get, OwnerCause, Request, RequestError, RequestOptions, Response, TaskKind,
+    Get, GetValue, GetVersions, OwnerCause, Request, RequestError, RequestOptions, Response,
+    TaskKind,
 };
 use kvorum_protocol::{Actor, Dot, EncodedSet, Large, Manifest, OperationId, RecordKey, Space};
 use kvorum_ring::NodeId;
@@ -271,6 +272,15 @@ impl UploadLookup {
         Progress::Waiting
     }
 
+    fn read_manifest(&self, turn: &mut Turn<'_>, version: Dot) -> Progress {
+        let RecordKey { bucket, key, .. } = self.query.key.clone();
+        let (revision, options) = (Some(version.counter), RequestOptions::new(OperationId(0)));
+        let request = Request::GetVersions(GetVersions { bucket, key, revision, options });
+        let deadline_ns = turn.now.after_ms(limits::UPLOAD_LOOKUP_MS.into());
+        turn.begin(SubRequest { index: 0, request, deadline_ns });
+        Progress::Waiting
+    }
+
     fn ask(&mut self, turn: &mut Turn<'_>, phase: Phase) -> Progress {
         let RecordKey { class, partition, .. } = self.query.key;
         let (nodes, space) = match phase {
@@ -497,8 +507,18 @@ impl Machine for UploadLookup {
     }
 
     fn on_response(&mut self, turn: &mut Turn<'_>, _index: usize, response: Response) -> Progress {
-        let done = match response {
-            Response::Stored(done) => done,
+        let values = match response {
+            Response::Stored(done) => done.values,
+            // The manifest was archived, and its version may have got another revision since the first read.
+            Response::Versions(done) => {
+                let mut values = done.versions.into_iter().map(|it| it.value);
+                let own = values.find(|it| it.dot.actor == self.query.upload && it.large.is_some());
+                let Some(own) = own else { return self.end(turn, Verdict::Unsure) };
+                vec![own]
+            }
+            Response::Error { error: RequestError::Damaged } => {
+                return self.end(turn, Verdict::Corrupt);
+            }
             Response::Error { error: RequestError::Unavailable { causes, .. } }
                 if causes.iter().any(|failure| failure.cause == OwnerCause::Damaged) =>
             {
@@ -506,10 +526,12 @@ impl Machine for UploadLookup {
             }
             _ => return self.end(turn, Verdict::Unsure),
         };
-        let version = done.values.into_iter().find(|it| it.dot.actor == self.query.upload);
-        let verdict = match version.map(|version| version.large) {
-            Some(Some(manifest)) => Verdict::Value { manifest, is_agreed: self.query.thoroughly },
-            Some(None) => Verdict::Open,
+        let verdict = match values.into_iter().find(|it| it.dot.actor == self.query.upload) {
+            Some(GetValue { large: Some(manifest), .. }) => {
+                Verdict::Value { manifest, is_agreed: self.query.thoroughly }
+            }
+            Some(archived) if archived.size() > 0 => return self.read_manifest(turn, archived.dot),
+            Some(_) => Verdict::Open,
             None => Verdict::Replaced,
         };
         self.end(turn, verdict)

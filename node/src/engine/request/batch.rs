@@ -72,6 +72,7 @@ impl Batch {
                 key,
                 stored,
                 options: options.clone(),
+                manifests_through: None,
             })
         };
         Batch::new(Kind::State, keys.into_iter().map(request).collect(), deadline_ns)

@@ -12,7 +12,7 @@ use kvorum_protocol::message::{
     ArgumentKind, GetDone, GetValue, GetVersions, KeyState, KeyVersion, KeyVersions, LimitKind,
     OwnerCause, OwnerFailure, PutDone, Request, RequestError, Response,
 };
-use kvorum_protocol::version::{ConditionalWrite, Decision, HistoryEntry};
+use kvorum_protocol::version::{ArchiveId, ConditionalWrite, Decision, HistoryEntry};
 use kvorum_protocol::{
     Change, Clock, Context, Dot, RecordKey, Replaces, Version, Versioning, limits as bounds,
 };
@@ -26,11 +26,14 @@ use crate::engine::cluster::quorum::Owners;
 use crate::engine::cluster::view::Place;
 use crate::engine::kernel::machine::{Machine, Progress, Turn, Writes, remaining_ms, small};
 use crate::engine::planted::{self, Planted};
+use crate::engine::request::archive::load::Load;
+use crate::engine::request::archive::store::Archiving;
 use crate::engine::request::forward::Relay;
 use crate::engine::request::put::Write;
 use crate::engine::request::replay_guard::{NO_STAMP, has_restarted};
 use crate::engine::request::resolve;
 use crate::engine::sync::anti_entropy::AntiEntropy;
+use crate::epoch::CatalogPhase;
 use crate::limits;
 use crate::peer_message::PeerMessage;
 
@@ -50,6 +53,8 @@ pub(crate) struct Consensus {
     is_in_doubt: bool,
     /// The most informative error so far.
     error: Option<RequestError>,
+    /// The write waits while these contents are stored in the archive.
+    archiving: Option<Archiving>,
 }
 
 impl Consensus {
@@ -71,6 +76,7 @@ impl Consensus {
             sent_stamp: NO_STAMP,
             is_in_doubt: false,
             error: None,
+            archiving: None,
         }
     }
 
@@ -112,6 +118,7 @@ impl Consensus {
             condition,
             beneath,
             is_copy,
+            archived: None,
             operation,
             about,
             versioning,
@@ -183,9 +190,19 @@ impl Consensus {
                 self.untried.retain(|node| *node != turn.me);
                 self.handle_error(turn, error)
             }
+            Some(Ended::Chosen(Chosen {
+                set: Some(set),
+                decision: Some(Decision::NeedsArchive),
+                ..
+            })) => {
+                let Paxos { place, write, deadline_ns, .. } = &self.paxos;
+                let versions = set.unarchived(write.as_ref().expect("a write was decided"));
+                self.archiving = Some(Archiving::begin(turn, &place.key, versions, *deadline_ns));
+                Progress::Waiting
+            }
             Some(Ended::Chosen(chosen)) => {
                 self.note_missed(turn, &chosen);
-                let response = match (self.response(turn, chosen), &self.request) {
+                let response = match (self.response(turn, &chosen), &self.request) {
                     (Err(error), _) => return self.handle_error(turn, error),
                     // Linearizability includes the session guarantees, so the token need not change.
                     (Ok(response), Request::InSession { session, .. }) => Response::InSession {
@@ -194,10 +211,34 @@ impl Consensus {
                     },
                     (Ok(response), _) => response,
                 };
+                if let Some(set) = chosen.set.as_ref().filter(|_| self.paxos.write.is_none())
+                    && set.versions().iter().any(|(_, it)| it.archived.is_some())
+                {
+                    let load =
+                        Load::new(self.request.clone(), set, response, self.paxos.deadline_ns);
+                    return turn.replace_with(Box::new(load));
+                }
                 turn.answer(response);
                 Progress::Done
             }
         }
+    }
+
+    /// Repeats the write, now that archiving has ended.
+    fn resume(
+        &mut self,
+        turn: &mut Turn<'_>,
+        stored: Result<Vec<ArchiveId>, RequestError>,
+    ) -> Progress {
+        let write = self.paxos.write.as_mut().expect("a write was decided");
+        match stored {
+            Ok(ids) => write.archived.get_or_insert_default().extend(ids),
+            // The index has no room for further keys, but the record may have.
+            Err(RequestError::MemoryFull) => write.archived = None,
+            Err(error) => return self.follow(turn, Some(Ended::Failed(error))),
+        }
+        let ended = self.paxos.start(turn, true);
+        self.follow(turn, ended)
     }
 
     /// Remembers a write for the catch-up of the owners that are down.
@@ -259,11 +300,11 @@ impl Consensus {
 
 /// Responses.
 impl Consensus {
-    fn response(&self, turn: &Turn<'_>, chosen: Chosen) -> Result<Response, RequestError> {
+    fn response(&self, turn: &Turn<'_>, chosen: &Chosen) -> Result<Response, RequestError> {
         let (Some(write), Some(set), Some(decision)) =
             (&self.paxos.write, &chosen.set, chosen.decision)
         else {
-            return Ok(self.read(turn, &chosen));
+            return Ok(self.read(turn, chosen));
         };
         if decision == Decision::Premature && turn.clocks.is_unconfirmed() {
             // This node's clock may be the wrong one, so another owner decides.
@@ -298,9 +339,12 @@ impl Consensus {
             // Fragment GC needs everything that has fragments: open uploads and older versions too.
             Some(set) if is_stored && about_only => {
                 let keeps_old = !Planted::OldVersionsCollected.is_armed(turn.planted);
+                let keeps_archived = !Planted::ArchivedManifestCollected.is_armed(turn.planted);
                 let large = set.versions().iter().filter(|it| {
                     it.1.is_open()
                         || keeps_old && it.1.large.is_some()
+                        || keeps_archived
+                            && it.1.archived.as_ref().is_some_and(|it| it.large.is_some())
                         || Some(it.0) == value.map(|it| it.0)
                 });
                 large.map(|it| chosen.value(it)).collect()
@@ -342,8 +386,11 @@ impl Consensus {
 
 impl Chosen {
     fn value(&self, version: &(Dot, Version)) -> GetValue {
-        let left_out = self.left_out.filter(|(dot, _)| *dot == version.0);
-        GetValue { left_out: left_out.map(|(_, bytes)| bytes.into()), ..resolve::value(version) }
+        let mut value = resolve::value(version);
+        if let Some((_, bytes)) = self.left_out.filter(|(dot, _)| *dot == version.0) {
+            value.left_out = Some(bytes.into());
+        }
+        value
     }
 }
 
@@ -354,7 +401,6 @@ fn history(chosen: &Chosen) -> impl Iterator<Item = KeyVersion> {
             is_null,
             is_marker,
             added_ms: version.1.operation.time_us() / 1_000,
-            follows_removed: !version.1.superseded.is_empty(),
         },
     )
 }
@@ -378,6 +424,7 @@ fn revision_of(decision: Decision, wall_ms: u64) -> Result<u64, RequestError> {
         Decision::NoSuchUpload => RequestError::NoSuchUpload,
         Decision::TooManyVersions => RequestError::TooManyVersions,
         Decision::NeedsUpload => RequestError::NeedsUpload,
+        Decision::NeedsArchive => unreachable!("the write is repeated"),
         Decision::NoSuchVersion => RequestError::NoSuchVersion,
         Decision::InvalidTags => invalid(ArgumentKind::About),
         Decision::TooManyUploads => {
@@ -397,6 +444,13 @@ impl Writes<Peers> for Consensus {}
 impl Machine for Consensus {
     fn start(&mut self, turn: &mut Turn<'_>) -> Progress {
         self.paxos.revision = turn.view.revision_of(&self.paxos.place.key.bucket).unwrap_or(0);
+        // Earlier releases cannot read archived versions. The catalog shuts them out.
+        if let Some(write) = &mut self.paxos.write
+            && turn.view.epoch.catalog == CatalogPhase::Active
+            && ArchiveId::fits(&self.paxos.place.key.key)
+        {
+            write.archived = Some(Vec::new());
+        }
         self.untried.retain(|node| !self.is_forwarded || *node == turn.me);
         if self.paxos.write.is_some() || !self.untried.contains(&turn.me) {
             return self.try_next(turn);
@@ -443,6 +497,14 @@ impl Machine for Consensus {
         }
     }
 
+    fn on_response(&mut self, turn: &mut Turn<'_>, _index: usize, response: Response) -> Progress {
+        let Some(stored) = self.archiving.as_mut().and_then(|it| it.receive(turn, response)) else {
+            return Progress::Waiting;
+        };
+        self.archiving = None;
+        self.resume(turn, stored)
+    }
+
     fn on_peer_down(&mut self, turn: &mut Turn<'_>, node: NodeId) -> Progress {
         if self.asked == Some(node) {
             return self.abandon(turn);
@@ -471,6 +533,10 @@ impl Machine for Consensus {
     }
 
     fn on_deadline(&mut self, turn: &mut Turn<'_>) -> Progress {
+        if self.archiving.is_some() {
+            // Its requests answer by the same deadline.
+            return Progress::Waiting;
+        }
         let Some(node) = self.asked else {
             let ended = self.paxos.on_deadline(turn);
             return self.follow(turn, ended);

@@ -69,12 +69,13 @@ pub(crate) fn shown(
     })
 }
 
-/// A version as a get returns it.
+/// A version as a get returns it. Archived contents are left out.
 pub(crate) fn value((dot, version): &(Dot, Version)) -> GetValue {
     GetValue {
         expires_at_ms: version.expires_at_ms,
         large: version.manifest().cloned(),
         about: version.about.clone(),
+        left_out: version.archived.as_ref().map(|archived| archived.size()),
         ..GetValue::new(*dot, version.value.clone())
     }
 }

@@ -32,6 +32,8 @@ use crate::engine::epochs::Epochs;
 use crate::engine::epochs::status::Status;
 use crate::engine::kernel::machine::{Machine, small};
 use crate::engine::planted::Planted;
+use crate::engine::request::archive::read::ReadArchived;
+use crate::engine::request::archive::repair::RepairHistory;
 use crate::engine::request::batch::Batch;
 use crate::engine::request::consensus::Consensus;
 use crate::engine::request::forward::{Forward, Relay};
@@ -127,6 +129,9 @@ impl RequestContext<'_> {
             Request::GetVersions(ref get) => {
                 let place = self.versioned_place(&get.bucket, &get.key)?;
                 return Ok(Box::new(Consensus::new(place, Relay { request, hops }, deadline_ns)));
+            }
+            Request::GetRange(range) => {
+                return Ok(Box::new(ReadArchived::new(range, deadline_ns)?));
             }
             Request::ListVersions(list) => return self.list_versions(list, deadline_ns),
             Request::InSession { session, request } => {
@@ -631,7 +636,12 @@ impl RequestContext<'_> {
                     return self.forward(request, nodes, hops, deadline_ns, needed);
                 }
                 let fallbacks = self.fallbacks(&place);
-                Ok(Box::new(RepairKey::new(place, &fallbacks, options, deadline_ns)))
+                let record_key = place.key.clone();
+                let repair = RepairKey::new(place, &fallbacks, options.clone(), deadline_ns);
+                if self.view.bucket(&bucket)?.versioning() == Versioning::Off {
+                    return Ok(Box::new(repair));
+                }
+                Ok(Box::new(RepairHistory::new(record_key, repair, options, deadline_ns)))
             }
             RepairTarget::Partition { class, partition, from } => {
                 let owners = self.view.owners(class, partition);

@@ -4,8 +4,8 @@ use std::fmt::Write;
 
 use kvorum_protocol::message::{
     ArgumentKind, DepartedNode, DiagSection, Diagnosis, HintsDone, LayoutHash, LayoutLabel,
-    LogStatus, NodeStatus, PeerStatus, StatusDone, TargetHints, Task, TaskKind, TaskState,
-    TaskStatus, TasksDone, TopologyDone, TopologyNode,
+    LogStatus, LongHistories, NodeStatus, PeerStatus, StatusDone, TargetHints, Task, TaskKind,
+    TaskState, TaskStatus, TasksDone, TopologyDone, TopologyNode,
 };
 use kvorum_protocol::{Request, RequestError, Response};
 use kvorum_ring::NodeId;
@@ -119,6 +119,7 @@ impl Cluster {
             })),
             departed: departed.map(|(&node, &store)| DepartedNode { node, store }).collect(),
             cancelled_changes: self.view.epoch.cancelled_changes(),
+            long_histories: Some(Box::new(LongHistories { keys: snapshot.long_histories.clone() })),
         };
         Response::Status(done)
     }

@@ -2,7 +2,7 @@
 
 use std::rc::Rc;
 
-use kvorum_protocol::message::{CatalogStatus, CorruptKey, NodeStatus, TaskKind};
+use kvorum_protocol::message::{CatalogStatus, CorruptKey, LongHistory, NodeStatus, TaskKind};
 use kvorum_ring::NodeId;
 use kvorum_store::{ShardStats, TargetHints};
 
@@ -75,6 +75,7 @@ pub(crate) struct Snapshot {
     pub(crate) store: ShardStats,
     /// The first of the store's records in doubt.
     pub(crate) corrupt_keys: Vec<CorruptKey>,
+    pub(crate) long_histories: Vec<LongHistory>,
     /// Space on the disks of the log and the index.
     pub(crate) disks: Measured,
     /// Hints by target owner, ascending by id.
@@ -192,6 +193,7 @@ impl Snapshot {
                 conflicts: Vec::new(),
             },
             corrupt_keys: Vec::new(),
+            long_histories: Vec::new(),
             is_serving: true,
             is_stalled_behind: false,
             hung_ms: None,

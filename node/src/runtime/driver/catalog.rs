@@ -116,6 +116,7 @@ impl Driver {
             && !self.clients.caller(client).is_some_and(|caller| access.sees_all_keys(caller))
         {
             done.corrupt_keys.clear();
+            done.long_histories = None;
         }
         self.clients.answer(now, client, request_id, &response);
     }

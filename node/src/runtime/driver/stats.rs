@@ -3,7 +3,10 @@
 use std::rc::Rc;
 
 use kvorum_protocol::RecordKey;
-use kvorum_protocol::message::{CertificateErrors, CorruptKey, NodeStatus, TaskKind, TaskState};
+use kvorum_protocol::message::{
+    CertificateErrors, CorruptKey, LongHistory, NodeStatus, TaskKind, TaskState,
+};
+use kvorum_protocol::version::ArchiveId;
 use kvorum_ring::NodeId;
 use kvorum_store::clock::NS_PER_MS;
 use kvorum_store::{ScrubPhase, ShardStats, Upkeep};
@@ -17,11 +20,10 @@ use crate::runtime::storage::index_memory::reported_limit_bytes;
 
 impl Driver {
     pub(super) fn snapshot(&self, now: Now) -> Snapshot {
-        let Parts { me, engine, shard, membership, cluster, starts, .. } = &self.parts;
-        let (store, stats) = (shard.stats(), engine.stats());
-        let disks = self.parts.disks.latest();
+        let Parts { me, engine, shard, membership, cluster, starts, meters, .. } = &self.parts;
+        let (store, stats, disks) = (shard.stats(), engine.stats(), self.parts.disks.latest());
         let stepped = TaskKind::ALL.into_iter().filter(|kind| !kind.is_upkeep());
-        let errors = self.parts.meters.credentials.errors.borrow().clone();
+        let errors = meters.credentials.errors.borrow().clone();
         let node = NodeStatus {
             node: *me,
             name: String::new(),
@@ -79,6 +81,7 @@ impl Driver {
             partitions: cluster.partitions(is_up),
             quorums: Quorums::count(cluster.view(), owner_state),
             corrupt_keys: corrupt_keys(self.parts.shard.doubted_keys()),
+            long_histories: self.parts.shard.long_histories().map(long_history).collect(),
             is_serving: *self.parts.serves.borrow(),
             is_stalled_behind: engine.is_stalled_behind(now),
             hung_ms: readiness::hung_ms(&store, now.mono_ns),
@@ -136,11 +139,16 @@ fn reading(done: u64, total: u64, running_ms: u64) -> Reading {
     Reading { done, total, per_s, running_ms, ..Reading::default() }
 }
 
+fn long_history((key, versions): (&RecordKey, u32)) -> LongHistory {
+    LongHistory { bucket: key.bucket.plain().into_owned(), key: key.key.clone(), versions }
+}
+
 /// The first of these keys, under the names that clients use.
 fn corrupt_keys<'a>(keys: impl Iterator<Item = &'a RecordKey>) -> Vec<CorruptKey> {
-    let named = |RecordKey { bucket, key, .. }: &RecordKey| CorruptKey {
-        bucket: bucket.plain().into_owned(),
-        key: key.clone(),
+    let named = |RecordKey { bucket, key, .. }: &RecordKey| {
+        let of_version = ArchiveId::split(key).filter(|_| bucket.is_archive());
+        let key = of_version.map_or_else(|| key.clone(), |(key, _)| key);
+        CorruptKey { bucket: bucket.plain().into_owned(), key }
     };
     keys.take(crate::runtime::limits::CORRUPT_KEYS_LISTED).map(named).collect()
 }

@@ -34,6 +34,7 @@ pub(crate) fn write(number: u64, change: Change, condition: Option<u64>) -> Cond
         condition,
         beneath: None,
         is_copy: false,
+        archived: None,
         operation,
         about,
         versioning: Default::default(),

@@ -57,7 +57,6 @@ pub(crate) fn responses() -> [Response; 2] {
             is_null: true,
             is_marker: false,
             added_ms: 1_798_000_000_000,
-            follows_removed: true,
         }],
     };
     let page = VersionPage {

@@ -22,6 +22,7 @@ pub(crate) fn requests() -> [Request; 5] {
             key: key("greeting"),
             stored: true,
             options: options(),
+            manifests_through: Some(300),
         }),
         Request::BatchGetState(BatchGetState {
             bucket: bucket(),

@@ -261,6 +261,7 @@ impl Paxos {
         let needs_no_votes = match decision {
             Some(Decision::Stale(_) | Decision::Premature) => true,
             Some(Decision::ConditionFailed(_)) => Planted::FailsUnconfirmed.is_armed(turn.planted),
+            Some(Decision::NeedsArchive) => Planted::ArchivesUnchosen.is_armed(turn.planted),
             _ => false,
         };
         if needs_no_votes {

@@ -1,0 +1,241 @@
+//! Deletes the archived contents of removed versions.
+//!
+//! Each owner's store gives notice when a record loses an archived version, and the first reachable owner acts on it. Notices are kept only in
+//! memory, and contents may arrive after their version was removed. So once a day, a *sweep* takes all archived contents as notices.
+//!
+//! A notice proves nothing, because the removal may never be chosen. Contents are deleted only if a linearizable read lacks their version.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use bytes::Bytes;
+use kvorum_protocol::message::{
+    Delete, GetVersions, KeyVersion, Request, RequestOptions, Response, TaskKind,
+};
+use kvorum_protocol::version::ArchiveId;
+use kvorum_protocol::{
+    BucketName, Key, OperationId, RecordKey, Replaces, Space, Versioning, limits as bounds,
+};
+use kvorum_ring::{ClassId, PartitionId};
+use kvorum_store::{Now, ScanPage, ScanRange, StoreEvent, StoreRequest, Token, Wanted};
+
+use crate::engine::Engine;
+use crate::engine::kernel::machine::{Machine, Progress, Turn};
+use crate::engine::kernel::registry::Kind;
+use crate::engine::planted::Planted;
+use crate::engine::request::archive::RequestQueue;
+use crate::limits;
+
+/// For each key, the versions that may have been removed.
+type Notices = BTreeMap<RecordKey, BTreeSet<ArchiveId>>;
+
+/// The notices that wait, and the machines that work on the earlier ones.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct ArchiveGc {
+    notices: Notices,
+    count: usize,
+    /// When the notices are next looked at, in monotonic nanoseconds.
+    due_ns: Option<u64>,
+    /// Either may have ended.
+    collection: Option<Token>,
+    sweep: Option<Token>,
+}
+
+impl ArchiveGc {
+    pub(crate) fn note(&mut self, now: Now, key: RecordKey, id: ArchiveId) {
+        if self.count < limits::ARCHIVE_NOTICES {
+            self.count += usize::from(self.notices.entry(key).or_default().insert(id));
+            self.due_ns.get_or_insert(now.after_ms(limits::ARCHIVE_NOTICE_MS));
+        }
+    }
+
+    pub(crate) fn next_ns(&self) -> Option<u64> {
+        self.due_ns
+    }
+}
+
+impl Engine {
+    /// Starts to work on the notices if they are due, and the earlier ones are done.
+    pub(crate) fn start_archive_gc(&mut self, now: Now) {
+        let gc = &mut self.archive_gc;
+        if gc.due_ns.is_none_or(|due_ns| now.mono_ns < due_ns) {
+            return;
+        }
+        if gc.collection.is_some_and(|token| self.machines.has(token)) {
+            gc.due_ns = Some(now.after_ms(limits::ARCHIVE_NOTICE_MS));
+            return;
+        }
+        (gc.due_ns, gc.count) = (None, 0);
+        let collection =
+            Collection { notices: std::mem::take(&mut gc.notices), ..Collection::default() };
+        self.archive_gc.collection =
+            Some(self.start(now, Box::new(collection), None, Kind::Background));
+    }
+
+    /// Starts a sweep now. The simulator uses this, because its runs last only seconds.
+    pub fn sweep_archives(&mut self, now: Now) {
+        self.begin_archive_sweep(self.time(now));
+    }
+
+    pub(super) fn begin_archive_sweep(&mut self, now: Now) {
+        let versioned =
+            self.view.live_buckets().filter(|(_, it)| it.versioning() != Versioning::Off);
+        let unswept = Vec::from_iter(versioned.map(|(name, it)| (name.clone(), it.class)));
+        if unswept.is_empty()
+            || self.archive_gc.sweep.is_some_and(|token| self.machines.has(token))
+            || Planted::ArchiveNotSwept.is_armed(self.options.planted)
+        {
+            return;
+        }
+        let sweep = Collection { unswept, ..Collection::default() };
+        self.archive_gc.sweep = Some(self.start(now, Box::new(sweep), None, Kind::Background));
+    }
+}
+
+/// Works on notices, a few keys at a time. A request that fails is left to the next sweep.
+#[derive(Clone, Default)]
+struct Collection {
+    notices: Notices,
+    /// The buckets whose archives have yet to be scanned for further notices. The last one is scanned from `after` on.
+    unswept: Vec<(BucketName, ClassId)>,
+    after: Option<Key>,
+    /// The keys that are being read, by the indexes of their requests.
+    reading: Vec<(RecordKey, BTreeSet<ArchiveId>)>,
+    requests: RequestQueue,
+    deletes: u64,
+}
+
+/// Whether this node is the first reachable owner of a partition.
+fn is_responsible(turn: &Turn<'_>, class: ClassId, partition: PartitionId) -> bool {
+    turn.view.owners(class, partition).into_iter().find(|node| turn.reaches(*node)) == Some(turn.me)
+}
+
+impl Collection {
+    /// Takes the next step once the requests of the previous one are answered.
+    fn proceed(&mut self, turn: &mut Turn<'_>) -> Progress {
+        if !self.requests.is_idle() {
+            return Progress::Waiting;
+        }
+        if self.requests.is_done() {
+            self.queue_reads(turn);
+        }
+        if self.requests.is_done() && self.unswept.is_empty() {
+            return Progress::Done;
+        }
+        if let Err(at_ns) = turn.begin_step(TaskKind::Collections, None) {
+            turn.wake_at(at_ns);
+        } else if self.requests.is_done() {
+            self.scan(turn);
+        } else {
+            self.requests.send(turn, turn.now.after_ms(bounds::DEADLINE_DEFAULT_MS.into()));
+        }
+        Progress::Waiting
+    }
+
+    fn queue_reads(&mut self, turn: &Turn<'_>) {
+        self.reading.clear();
+        while self.reading.len() < limits::ARCHIVE_REQUESTS
+            && let Some((key, ids)) = self.notices.pop_first()
+        {
+            if Planted::ArchiveCollectedUnread.is_armed(turn.planted) {
+                self.queue_deletes(turn, (key, ids), &[]);
+            } else if is_responsible(turn, key.class, key.partition) {
+                let (bucket, options) = (key.bucket.clone(), RequestOptions::new(OperationId(0)));
+                let get = GetVersions { bucket, key: key.key.clone(), revision: None, options };
+                self.requests.push(self.reading.len(), Request::GetVersions(get));
+                self.reading.push((key, ids));
+            }
+        }
+    }
+
+    /// `versions` is the result of a read that began after the notices were taken.
+    fn queue_deletes(
+        &mut self,
+        turn: &Turn<'_>,
+        (key, mut ids): (RecordKey, BTreeSet<ArchiveId>),
+        versions: &[KeyVersion],
+    ) {
+        ids.retain(|id| !versions.iter().any(|version| id.may_belong_to(version)));
+        for archive_key in ids.into_iter().filter_map(|id| id.key(&key.key)) {
+            self.deletes += 1;
+            let operation = OperationId(u128::from(turn.token.0) << 64 | u128::from(self.deletes));
+            let options = RequestOptions { strict: true, ..RequestOptions::new(operation) };
+            let bucket = key.bucket.archive();
+            let delete = Delete { bucket, key: archive_key, replaces: Replaces::Latest, options };
+            self.requests.push(0, Request::Delete(delete));
+        }
+    }
+
+    fn scan(&self, turn: &mut Turn<'_>) {
+        let (bucket, class) = self.unswept.last().expect("a bucket is left");
+        let partitions = turn.view.layout().partitions().partitions();
+        let range = ScanRange {
+            space: Space::Owned,
+            class: *class,
+            partitions: partitions.filter(|it| is_responsible(turn, *class, *it)).collect(),
+            bucket: bucket.archive(),
+            prefix: Bytes::new(),
+            after: self.after.clone(),
+            limit: turn.shrink.size(limits::BUCKET_WALK_KEYS) as u32,
+            wanted: Wanted::Keys,
+            unexpired_only: false,
+            delimiter: Bytes::new(),
+            digests: false,
+            live_only: true,
+        };
+        turn.store(StoreRequest::Scan { token: turn.token, range });
+    }
+
+    fn take_page(&mut self, turn: &Turn<'_>, page: ScanPage) {
+        let (bucket, class) = self.unswept.last().expect("it was scanned");
+        for (key, id) in page.keys.iter().filter_map(|scanned| ArchiveId::split(&scanned.key)) {
+            let key = RecordKey::new(*class, turn.view.layout().partitions(), bucket.clone(), key);
+            self.notices.entry(key).or_default().insert(id);
+        }
+        let last = page.through.or_else(|| Some(page.keys.last()?.key.clone()));
+        self.after = last.filter(|_| page.more);
+        if self.after.is_none() {
+            self.unswept.pop();
+        }
+    }
+}
+
+impl Machine for Collection {
+    fn start(&mut self, turn: &mut Turn<'_>) -> Progress {
+        self.proceed(turn)
+    }
+
+    fn on_store(&mut self, turn: &mut Turn<'_>, event: StoreEvent) -> Progress {
+        match event {
+            StoreEvent::Scanned { result: Ok(page), .. } => {
+                self.take_page(turn, page);
+                self.proceed(turn)
+            }
+            StoreEvent::Refused { .. } => {
+                turn.wake_at(turn.now.after_ms(limits::RETRY_AFTER_MS.into()));
+                Progress::Waiting
+            }
+            _ => Progress::Done,
+        }
+    }
+
+    fn on_response(&mut self, turn: &mut Turn<'_>, index: usize, response: Response) -> Progress {
+        self.requests.note_response();
+        if let Response::Versions(done) = response {
+            self.queue_deletes(turn, self.reading[index].clone(), &done.versions);
+        }
+        self.proceed(turn)
+    }
+
+    /// Its sub-requests are separate machines, and are tracked separately.
+    fn carries_records(&self) -> bool {
+        false
+    }
+
+    fn on_epoch(&mut self, turn: &mut Turn<'_>) -> Progress {
+        turn.enter_current_epoch()
+    }
+
+    fn on_deadline(&mut self, turn: &mut Turn<'_>) -> Progress {
+        self.proceed(turn)
+    }
+}

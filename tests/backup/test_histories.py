@@ -1,0 +1,103 @@
+"""Keys with long histories, whose old versions are archived."""
+
+import os
+import random
+
+import pytest
+from harness import KV, MIB, until
+
+
+def versioned(site, name="docs"):
+    site.kv("bucket", "create", name, "--rule", "consensus", "--versioning", "enabled")
+    return site.connect().bucket(name)
+
+
+def values_of(bucket, key):
+    """The values of a key's versions, the oldest first."""
+    return [bucket.get_version(key, it.revision).value for it in reversed(bucket.versions(key))]
+
+
+@pytest.mark.parametrize("size", [200, 5_000, MIB])
+def test_small_values_stay_small_in_a_long_history(cluster, size):
+    site = cluster(3)
+    docs, values = versioned(site), [random.randbytes(size) for _ in range(60)]
+    for value in values:
+        docs.put(b"state", value)
+    assert site.fragments() == 0
+    assert values_of(docs, b"state") == values
+    assert [it.key for it in docs.keys(b"")] == [b"state"]
+
+    for version in docs.versions(b"state")[:50]:
+        docs.delete_version(b"state", version.revision)
+    [uncovered] = docs.get_batch([b"state"])
+    assert [it.value for it in uncovered.versions] == [values[9]]
+
+
+def test_old_versions_survive_the_loss_of_two_disks_after_a_repair(cluster):
+    site = cluster(3)
+    docs, values = versioned(site), [random.randbytes(20_000) for _ in range(20)]
+    site.kill(["n3"])
+    for value in values:
+        docs.put(b"state", value)
+    site.start_node("n3")
+    site.eventually("repair", "key", "state", "-b", "docs")
+    site.replace_disks(["n1", "n2"])
+    site.eventually("get", "state", "-b", "docs")
+    assert site.history("state", "docs") == values
+
+
+def test_archived_versions_are_backed_up_once_and_mirrored(cluster):
+    source, target = cluster(1), cluster(1)
+    docs, to = versioned(source), target.as_target()
+    values = [random.randbytes(size) for size in [10, 1_000, 5_000, MIB] * 20]
+    for value in values:
+        docs.put(b"state", value)
+    source.kv("backup", "create", "repo")
+    source.kv("mirror", *to, "--once")
+    for value in b"later", b"last":
+        values.append(value)
+        docs.put(b"state", value)
+        added = source.doc("backup", "create", "repo")["bytes"]
+    assert added < MIB
+    assert source.doc("mirror", *to, "--once")["written"] == 1
+    assert source.doc("mirror", *to, "--once")["written"] == 0
+    source.kv("restore", "repo", "-b", "docs", "--into", "restored")
+    assert values_of(source.connect().bucket("restored"), b"state") == values
+    assert values_of(target.connect().bucket("docs"), b"state") == values
+    assert source.fragments() == target.fragments() == 0
+
+
+def test_a_large_value_keeps_its_fragments_while_its_manifest_is_archived(cluster):
+    site = cluster(1)
+    s3, docs = site.s3(), versioned(site)
+    parts = [os.urandom(5 * MIB), os.urandom(5 * MIB), b"end"]
+    upload = {"Bucket": "docs", "Key": "image"}
+    upload["UploadId"] = s3.create_multipart_upload(**upload)["UploadId"]
+    sent = [
+        {"PartNumber": n, "ETag": s3.upload_part(**upload, PartNumber=n, Body=it)["ETag"]}
+        for n, it in enumerate(parts, 1)
+    ]
+    version = s3.complete_multipart_upload(**upload, MultipartUpload={"Parts": sent})["VersionId"]
+    for _ in range(3):
+        docs.put(b"image", bytes(10_000))
+    site.kill(["n1"])
+    site.start_node("n1")
+    site.eventually("status")
+    assert len(site.doc("repair", "key", "image", "-b", "docs")["large"]) == 1
+    assert s3.get_object(Bucket="docs", Key="image", VersionId=version)["Body"].read() == b"".join(parts)
+    s3.delete_object(Bucket="docs", Key="image", VersionId=version)
+    until(lambda: site.fragments() == 0)
+
+
+def test_status_warns_before_a_key_is_full(cluster):
+    site = cluster(1)
+    docs = versioned(site)
+    for _ in range(899):
+        docs.put(b"state", bytes(200))
+    assert site.doc("status")["long_histories"] == []
+    docs.put(b"state", bytes(200))
+    [full] = site.doc("status")["long_histories"]
+    assert (full["bucket"], full["key"], full["versions"]) == ("docs", "state", 900)
+    assert b"state of bucket docs has 900 versions" in site.run(KV, "status").stdout
+    docs.delete_version(b"state", docs.versions(b"state")[-1].revision)
+    assert site.doc("status")["long_histories"] == []
