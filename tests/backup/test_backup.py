@@ -627,6 +627,20 @@ def test_a_restore_that_keeps_completes_an_interrupted_history(cluster, is_delet
     assert ours[: len(theirs)] == theirs
 
 
+def test_the_tag_of_an_incomplete_history_stays_with_its_key(cluster):
+    site = cluster(1)
+    site.kv("bucket", "create", "docs", "--rule", "consensus", "--versioning", "enabled")
+    docs, s3 = site.connect().bucket("docs", text=True), site.s3()
+    docs.put("plan", "1", tags={":incomplete": ""})
+    s3.copy_object(Bucket="docs", Key="copy", CopySource="docs/plan")
+    assert ":incomplete" not in str(docs.versions("copy"))
+    assert b":incomplete" not in site.kv("export", "-b", "docs")
+    site.kv("backup", "create", "repo")
+    docs.put("plan", "2")
+    said = site.run(KV, "restore", "repo", "--existing", "keep").stderr
+    assert b"the history of plan stays incomplete" in said
+
+
 def test_a_restore_that_keeps_adds_nothing_to_a_complete_copy_of_a_trimmed_history(cluster):
     site = cluster(1)
     site.kv("bucket", "create", "docs", "--rule", "consensus", "--versioning", "enabled")

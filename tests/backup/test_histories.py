@@ -6,6 +6,8 @@ import random
 import pytest
 from harness import KV, MIB, until
 
+from kvorum import upload
+
 
 def versioned(site, name="docs"):
     site.kv("bucket", "create", name, "--rule", "consensus", "--versioning", "enabled")
@@ -87,6 +89,28 @@ def test_a_large_value_keeps_its_fragments_while_its_manifest_is_archived(cluste
     assert s3.get_object(Bucket="docs", Key="image", VersionId=version)["Body"].read() == b"".join(parts)
     s3.delete_object(Bucket="docs", Key="image", VersionId=version)
     until(lambda: site.fragments() == 0)
+
+
+def test_a_history_whose_manifests_exceed_a_frame_is_backed_up(cluster, monkeypatch):
+    """With VERSIONS=1000 PARTS=1280, the manifests are those of a nightly S3 object of 10 GiB."""
+    versions, parts = int(os.environ.get("VERSIONS", "40")), int(os.environ.get("PARTS", "16000"))
+    site, store_parts = cluster(1), upload._Upload._parts
+
+    async def repeat_part(*arguments):
+        return await store_parts(*arguments) * parts
+
+    monkeypatch.setattr(upload, "INLINE_BYTES", 0)
+    monkeypatch.setattr(upload._Upload, "_parts", repeat_part)
+    docs = versioned(site)
+    for number in range(versions):
+        docs.put(b"nightly", b"%04d" % number, deadline=60)
+    listed = docs.versions(b"nightly")
+    assert [it.version.size for it in listed] == [4 * parts] * versions
+    assert len(docs.get_version(b"nightly", listed[-1].revision).large.parts) == parts
+
+    site.kv("backup", "create", "repo", "--timeout", "30s")
+    # Each version has one distinct part, which only its own manifest names.
+    assert len(list(site.dir.glob("repo/1/parts/docs/*"))) == versions
 
 
 def test_status_warns_before_a_key_is_full(cluster):

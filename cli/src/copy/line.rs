@@ -28,6 +28,7 @@ use serde_json::{Map, Value};
 
 use crate::copy::import::lines::excerpt;
 use crate::copy::write::fingerprint::Fingerprint;
+use crate::copy::write::value::without_incomplete_tag;
 use crate::terminal::encoding::{base64, from_base64};
 use crate::terminal::output::units;
 
@@ -187,7 +188,7 @@ impl Held {
     /// A value that was read in its stored form.
     pub(crate) fn of(value: &GetValue, large: Option<Fingerprint>, rule: MergeRule) -> Held {
         let stored = value.value.clone();
-        let about = value.about.clone();
+        let about = without_incomplete_tag(value.about.clone());
         Held { stored, large, expires_at_ms: value.expires_at_ms, plain: rule.is_plain(), about }
     }
 
@@ -388,7 +389,7 @@ pub(crate) fn read(text: &str, buckets: &[Bucket], shows: Shows) -> Result<Body,
     let key = self::key(key.ok_or("the line has no key. Add key or key_base64")?)?;
     let value = bytes("value", line.value, line.value_base64)?.or(large.map(|_| Vec::new()));
     let expires_at_ms = line.expires_at_ms;
-    let about = about(line.written_ms, line.content_type, line.tags)?;
+    let about = without_incomplete_tag(about(line.written_ms, line.content_type, line.tags)?);
     let held = match (value, line.state) {
         (Some(value), None) if rule == MergeRule::LossyLww && value.len() > INLINE_VALUE_BYTES => {
             let limit = units::bytes(INLINE_VALUE_BYTES as u64);

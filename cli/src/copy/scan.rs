@@ -224,6 +224,11 @@ pub(crate) fn expires_soon(versions: &[KeyVersion], now_ms: u64) -> bool {
     versions.iter().all(|it| it.value.expires_at_ms.is_some_and(|at_ms| at_ms <= soon_ms))
 }
 
+/// Whether a key has a value that does not expire soon. Only such keys count in the guards against losses.
+pub(crate) fn is_lasting(versions: &[KeyVersion], now_ms: u64) -> bool {
+    has_value(versions) && !expires_soon(versions, now_ms)
+}
+
 /// Whether a key may have no [value](has_value), if its versions have this size. A listing cannot tell markers from empty values.
 pub(crate) fn may_be_only_markers(bucket: &Bucket, value_bytes: u64) -> bool {
     value_bytes == 0 && bucket.settings.versioning() != Versioning::Off

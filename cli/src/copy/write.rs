@@ -111,6 +111,8 @@ pub(crate) struct KeyWrite<'a> {
     pub(super) lost: Vec<Dot>,
     /// See [`target::Written::keeps_lost_version`].
     keeps_lost_version: bool,
+    /// See [`target::Written::keeps_gap`].
+    keeps_gap: bool,
 }
 
 impl<'a> KeyWrite<'a> {
@@ -129,6 +131,7 @@ impl<'a> KeyWrite<'a> {
             has_written: false,
             lost: Vec::new(),
             keeps_lost_version: false,
+            keeps_gap: false,
         }
     }
 

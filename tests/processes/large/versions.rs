@@ -46,13 +46,21 @@ fn is_healthy_after_a_check(site: &mut Site) {
 #[test]
 fn a_lost_older_version_is_found_named_and_removed_as_advised() {
     let mut site = consensus::site(3);
-    site.patiently(&["bucket", "set", "locks", "--versioning", "enabled"]);
+    site.patiently(&[
+        "bucket",
+        "set",
+        "locks",
+        "--versioning",
+        "enabled",
+        "--erasure-code-over",
+        "128KiB",
+    ]);
     site.is_healthy();
     fs::write(site.home().join("film"), large(2)).expect("written");
     fs::write(site.home().join("clip"), &large(1)[..700_000]).expect("written");
     let film = put_and_lose(&site, || on(&site, "put film --file film"));
     let current = on(&site, "put film small").expect(0).text();
-    // The second clip is stored as fragments although it is small, because the record has no room for it.
+    // A clip is stored as fragments although it has less than 1 MiB.
     on(&site, "put clip --file clip").expect(0);
     let clip = put_and_lose(&site, || on(&site, "put clip --file clip"));
     on(&site, "delete clip").expect(0);

@@ -15,7 +15,7 @@ use crate::copy::backup::chain::{Chain, Manifest, SavedBucket};
 use crate::copy::disks::{Copies, Disks, Loss};
 use crate::copy::planted::Planted;
 use crate::copy::scan::{
-    ABSENT, BATCH_KEYS, KeyRange, expires_soon, has_value, may_be_only_markers,
+    ABSENT, BATCH_KEYS, KeyRange, expires_soon, has_value, is_lasting, may_be_only_markers,
 };
 use crate::copy::write::target::drop_expired;
 use crate::copy::{GUARDED_DELETES, is_same_cluster};
@@ -193,7 +193,7 @@ impl LossCheck<'_> {
             while let Some(key) = cursor.peek().await? {
                 let (digest, mut entry) = cursor.take_entry(key).await?;
                 drop_expired(&mut entry.versions, now_ms);
-                if has_value(&entry.versions) && !expires_soon(&entry.versions, now_ms) {
+                if is_lasting(&entry.versions, now_ms) {
                     values.lasting += 1;
                     values.deleted += u64::from(entry.versions[0].is_marker);
                     keys.push((entry.key.detached(), digest));

@@ -569,6 +569,12 @@ impl Tally {
                     key_text(&entry.key)
                 ));
             }
+            if written.as_ref().is_ok_and(|it| it.keeps_gap) {
+                output.warn(&format!(
+                    "the history of {} stays incomplete: it has changed since a copy was interrupted. --existing replace completes it, but removes newer versions. --into restores a copy.",
+                    key_text(&entry.key)
+                ));
+            }
             let done = written.and_then(|Written { done, lost, .. }| match lost.is_empty() {
                 true => Ok(done),
                 false => {

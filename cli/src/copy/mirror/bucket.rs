@@ -24,7 +24,7 @@ use crate::copy::mirror::nodes::Nodes;
 use crate::copy::mirror::state::Pair;
 use crate::copy::mirror::status::{Lost, Status};
 use crate::copy::planted::Planted;
-use crate::copy::scan::{ABSENT, BATCH_KEYS, KeyRange, RETRY_PAUSE, has_value};
+use crate::copy::scan::{ABSENT, BATCH_KEYS, KeyRange, RETRY_PAUSE, has_value, is_lasting};
 use crate::copy::write::target::{Copier, Wanted, Written};
 use crate::copy::write::value::LargeValues;
 use crate::copy::write::{Done, Doubts, Existing};
@@ -178,15 +178,16 @@ impl BucketMirror {
         self.created.note_passed_guard(is_scan_due)
     }
 
-    /// Remembers the keys among these writes that have no value in the target yet.
+    /// Remembers the keys among these writes that have no lasting value in the target yet.
     fn note_created(&self, writes: &[Wanted]) -> Outcome<()> {
         if self.overwrite {
             return Ok(());
         }
+        let now_ms = self.copier.target.range.client.time_ms();
         let mut keys = Vec::new();
         for Wanted { entry, found, .. } in writes {
-            let is_new = found.as_ref().is_some_and(|it| !has_value(&it.versions));
-            if is_new && has_value(&entry.versions) {
+            let is_new = found.as_ref().is_some_and(|it| !is_lasting(&it.versions, now_ms));
+            if is_new && is_lasting(&entry.versions, now_ms) {
                 keys.push(&entry.key);
             }
         }

@@ -26,7 +26,7 @@ use crate::copy::mirror::bucket::{BucketMirror, Copied};
 use crate::copy::mirror::created::CreatedSet;
 use crate::copy::mirror::key_file::KeyFile;
 use crate::copy::mirror::state::{Pair, read_pair, write_pair};
-use crate::copy::scan::{Batch, KeyRange, RETRY_PAUSE, Scan, expires_soon, has_value, lower};
+use crate::copy::scan::{Batch, KeyRange, RETRY_PAUSE, Scan, has_value, is_lasting, lower};
 use crate::keys::in_flight::InFlight;
 use crate::terminal::exit_code::ExitCode;
 use crate::terminal::failure::{Failure, Outcome};
@@ -411,8 +411,7 @@ impl BucketMirror {
         let now_ms = target.client.time_ms();
         for (index, (key, theirs)) in keys.iter().zip(theirs).enumerate() {
             // A corrupt key counts as a value in the target, and as none in the source, so that the guard errs towards stopping.
-            if theirs.is_ok_and(|it| !has_value(&it.versions) || expires_soon(&it.versions, now_ms))
-            {
+            if theirs.is_ok_and(|it| !is_lasting(&it.versions, now_ms)) {
                 continue;
             }
             let is_missing =

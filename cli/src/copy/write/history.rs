@@ -12,11 +12,12 @@ use std::collections::VecDeque;
 use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
+use kvorum_client::versions::INCOMPLETE_TAG;
 use kvorum_client::{OperationError, PutError};
 use kvorum_protocol::{About, Dot, RequestError, Tag, VersionEdit};
 
 use crate::copy::write::compare::{Comparison, Difference, Metadata};
-use crate::copy::write::value::{INCOMPLETE_TAG, Value};
+use crate::copy::write::value::Value;
 use crate::copy::write::{Done, Existing, KeyWrite, Put};
 use crate::terminal::failure::Outcome;
 
@@ -131,6 +132,7 @@ impl KeyWrite<'_> {
             if keeps && std::mem::take(&mut may_fill_gap) && self.fill_gap(&intact, &found).await? {
                 continue;
             }
+            self.keeps_gap = keeps && found.iter().any(|it| it.is_incomplete);
             let mut plan =
                 self.plan(intact.clone(), &found, lost.iter().any(|it| it.is_null)).await?;
             // A key has one null version, so the source's has replaced the target's, whatever their times.
@@ -204,6 +206,13 @@ impl KeyWrite<'_> {
             },
             None => older.iter().rev().copied().collect(),
         };
+        // An interrupted replacement has yet to move such versions, which only another one may do.
+        for there in &found[1..] {
+            let index = self.comparison().position(&insertions, there).await;
+            if index.map_err(|it| self.unread(it))?.is_some() {
+                return Ok(false);
+            }
+        }
         if !self.can_insert().await? {
             return Ok(false);
         }

@@ -13,7 +13,7 @@ use tokio::sync::Semaphore;
 
 use crate::copy::scan::{KeyRange, RETRY_PAUSE, retry};
 use crate::copy::write::compare::{Comparison, Difference};
-use crate::copy::write::value::{LargeValues, Value};
+use crate::copy::write::value::{LargeValues, Value, without_incomplete_tag};
 use crate::copy::write::{Done, Doubts, Existing, KeyWrite, WritePolicy};
 use crate::keys::transfer::{has_large, read_quorum};
 use crate::terminal::encoding::key_text;
@@ -76,6 +76,8 @@ pub(crate) struct Written {
     pub(crate) lost: Vec<Dot>,
     /// The target has lost a sibling or an old version that the source has, and only `--existing replace` could put it back.
     pub(crate) keeps_lost_version: bool,
+    /// An interrupted copy has left a gap in the key's history, which could not be filled without changing other versions.
+    pub(crate) keeps_gap: bool,
 }
 
 /// Copies keys from a bucket of a backup or of another cluster.
@@ -131,7 +133,12 @@ impl Copier {
         }
         join_all(keys.iter().zip(done).map(|(wanted, done)| async move {
             match done {
-                Some(done) => Ok(Written { done, lost: Vec::new(), keeps_lost_version: false }),
+                Some(done) => Ok(Written {
+                    done,
+                    lost: Vec::new(),
+                    keeps_lost_version: false,
+                    keeps_gap: false,
+                }),
                 None => {
                     Box::pin(retry(self.target.range.patience, || self.write_one(wanted))).await
                 }
@@ -170,7 +177,7 @@ impl Copier {
             ttl_ms: Some(0),
         };
         (is_small && self.target.policy.settings.rule.is_plain())
-            .then(|| (item, value.about.clone()))
+            .then(|| (item, without_incomplete_tag(value.about.clone())))
     }
 
     /// Returns the indexes of the puts that succeeded.
@@ -242,7 +249,8 @@ impl Copier {
         if done == Done::Expired && self.target.policy.existing == Existing::Replace {
             done = write.write_values(&[]).await?;
         }
-        Ok(Written { done, lost: write.lost, keeps_lost_version: write.keeps_lost_version })
+        let KeyWrite { lost, keeps_lost_version, keeps_gap, .. } = write;
+        Ok(Written { done, lost, keeps_lost_version, keeps_gap })
     }
 
     /// Whether the target has the wanted value, apart from a history that only its own bucket keeps.

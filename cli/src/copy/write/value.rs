@@ -5,6 +5,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
 use futures_util::TryStreamExt;
+use kvorum_client::versions::INCOMPLETE_TAG;
 use kvorum_client::{Client, Source};
 use kvorum_protocol::codec::encode;
 use kvorum_protocol::message::{GetValue, KeyVersion};
@@ -16,9 +17,6 @@ use crate::copy::write::fingerprint::{Fingerprint, Hasher};
 use crate::copy::write::pieces::{self, Incoming, Pieces};
 use crate::terminal::exit_code::ExitCode;
 use crate::terminal::failure::Outcome;
-
-/// The tag of a key's newest version while older ones are being copied beneath it. It is not copied itself.
-pub(super) const INCOMPLETE_TAG: &str = ":incomplete";
 
 /// The most fingerprints to remember.
 const FINGERPRINTS: usize = 100_000;
@@ -69,6 +67,11 @@ impl LargeValues {
         known.extend(value.large.as_ref().map(|manifest| (id_of(manifest), fingerprint)));
         Ok(Some(fingerprint))
     }
+}
+
+/// The tag describes the history in one cluster, so it is neither exported nor copied.
+pub(crate) fn without_incomplete_tag(about: About) -> About {
+    if about.tag(INCOMPLETE_TAG).is_some() { about.retagged(INCOMPLETE_TAG, &[]) } else { about }
 }
 
 fn id_of(manifest: &Manifest) -> [u8; 16] {
@@ -148,11 +151,7 @@ impl Value {
             large,
             is_plain: rule.is_plain(),
             expires_at_ms: value.expires_at_ms,
-            about: if is_incomplete {
-                value.about.retagged(INCOMPLETE_TAG, &[])
-            } else {
-                value.about.clone()
-            },
+            about: without_incomplete_tag(value.about.clone()),
             is_null: version.is_null,
             is_marker: version.is_marker,
             is_incomplete,

@@ -96,6 +96,7 @@ fn inherited(source: &About) -> About {
         object::PART_CHECKSUMS,
         object::OBJECT_TAG,
         object::ACL,
+        kvorum_client::versions::INCOMPLETE_TAG,
     ] {
         about = about.retagged(name, &[]);
     }
