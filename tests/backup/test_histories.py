@@ -113,6 +113,26 @@ def test_a_history_whose_manifests_exceed_a_frame_is_backed_up(cluster, monkeypa
     assert len(list(site.dir.glob("repo/1/parts/docs/*"))) == versions
 
 
+def test_a_lost_old_version_is_named_keeps_its_last_copies_and_can_be_removed(cluster):
+    source, target = cluster(1), cluster(1)
+    docs, to = versioned(source), target.as_target()
+    values = [random.randbytes(3_000) for _ in range(6)]
+    revisions = [docs.put(b"state", value).dot.counter for value in values]
+    source.kv("backup", "create", "repo")
+    source.kv("mirror", *to, "--once")
+    source.corrupt_records(values[1][100:132])
+    source.eventually("get", "state", "-b", "docs", "--revision", revisions[1], exits=7)
+    assert f"--revision {revisions[1]}".encode() in source.kv("repair", "key", "state", "-b", "docs", exits=7)
+
+    source.kv("backup", "create", "repo", "--full", "--no-reuse", exits=7)
+    assert b"backup 1 stays" in source.run(KV, "backup", "prune", "repo", "--keep-full", 1, "--accept-loss").stderr
+    source.run(KV, "mirror", *to, "--once", "--overwrite", exits=None)
+    assert values_of(target.connect().bucket("docs"), b"state") == values
+
+    source.kv("versions", "delete", "state", "-b", "docs", "--revision", revisions[1])
+    source.eventually("status")
+
+
 def test_status_warns_before_a_key_is_full(cluster):
     site = cluster(1)
     docs = versioned(site)

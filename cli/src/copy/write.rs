@@ -21,9 +21,9 @@ use kvorum_client::large::PutFromRequest;
 use kvorum_client::{Bucket, ErrorKind, OperationError, PutError};
 use kvorum_protocol::mergeable::Operation;
 use kvorum_protocol::message::{ArgumentKind, KeyVersion};
-use kvorum_protocol::{BucketSettings, Context, Dot, Key, MergeRule, RequestError};
+use kvorum_protocol::{BucketSettings, Context, Dot, Key, MergeRule, RequestError, Versioning};
 
-use self::target::Target;
+use self::target::{Target, may_be_archived};
 use self::value::Value;
 use crate::connect::explain;
 use crate::keys::transfer::failed;
@@ -74,7 +74,7 @@ pub(crate) struct WritePolicy {
 pub(crate) struct Doubts {
     /// The target may have lost large values. A manifest outlives its fragments, so such a value counts only once it has been read.
     pub(super) target_may_be_damaged: bool,
-    /// The source may lack large values from before this time, because it could not read them. The target keeps those that it has.
+    /// The source may lack large values or old versions from before this time, because it could not read them. The target keeps those that it has.
     pub(super) source_lacks_before_ms: Option<u64>,
 }
 
@@ -263,7 +263,9 @@ impl<'a> KeyWrite<'a> {
     async fn may_be_last_copy(&self, found: &Value) -> Outcome<bool> {
         let Some(before_ms) = self.doubts.source_lacks_before_ms else { return Ok(false) };
         let is_older = found.about.written_ms.is_none_or(|at_ms| at_ms <= before_ms);
-        if !(found.is_large() && is_older) {
+        let has_history = self.policy().settings.versioning() != Versioning::Off;
+        let can_be_lost = found.is_large() || has_history && may_be_archived(found.size());
+        if !(can_be_lost && is_older) {
             return Ok(false);
         }
         // The fragments of a lost value may still be put back, so it is given up only on request.

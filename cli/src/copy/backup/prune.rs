@@ -14,6 +14,7 @@ use crate::copy::backup::location::Location;
 use crate::copy::backup::maintain::check;
 use crate::copy::backup::repository::{Repository, backup_of};
 use crate::copy::planted::Planted;
+use crate::copy::write::target::{may_be_archived, needs_versioning};
 use crate::terminal::encoding::key_text;
 use crate::terminal::exit_code::ExitCode;
 use crate::terminal::failure::{Failure, Outcome};
@@ -292,12 +293,13 @@ async fn entries(chain: &Chain, bucket: &BucketName, keys: &[Key]) -> Outcome<Ve
     Ok(entries)
 }
 
-/// Only a large value can be lost alone. A small one that is gone beside others was replaced.
+/// Only a large value or an archived version can be lost alone. Another value that is gone beside others was replaced.
 fn has_lost_value(then: &KeyVersions, now: &KeyVersions) -> bool {
     let is_gone =
         |version: &&KeyVersion| now.versions.iter().all(|it| it.value.dot != version.value.dot);
-    then.versions
-        .iter()
-        .filter(is_gone)
-        .any(|it| it.value.large.is_some() || now.versions.is_empty())
+    let has_history = needs_versioning(then) || needs_versioning(now);
+    let can_be_lost = |version: &KeyVersion| {
+        version.value.large.is_some() || has_history && may_be_archived(version.value.size())
+    };
+    then.versions.iter().filter(is_gone).any(|it| can_be_lost(it) || now.versions.is_empty())
 }

@@ -307,6 +307,11 @@ pub(crate) fn needs_versioning(entry: &KeyVersions) -> bool {
     entry.versions.iter().any(|version| !version.is_null || version.is_marker)
 }
 
+/// Whether an old version of this size may be stored apart from its key's record, and so be lost while the others are intact.
+pub(crate) fn may_be_archived(size: u64) -> bool {
+    size > kvorum_protocol::limits::ALWAYS_KEPT_BYTES as u64
+}
+
 /// Drops what has expired. As in a cluster, an expired current version becomes a delete marker, so that no older value takes its place.
 pub(crate) fn drop_expired(versions: &mut Vec<KeyVersion>, now_ms: u64) {
     let is_live = |it: &KeyVersion| it.value.expires_at_ms.is_none_or(|at_ms| at_ms > now_ms);

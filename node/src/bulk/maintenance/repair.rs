@@ -173,7 +173,7 @@ impl RepairValues {
             self.survey_next(turn);
             return Progress::Waiting;
         }
-        let done = done.clone();
+        let mut done = done.clone();
         let reports: Vec<RepairedValue> = self.values.iter().map(ValueFragments::told).collect();
         self.earlier_requests += (self.values.len() * self.asked.len()) as u32;
         let seems_lost = reports.iter().any(RepairedValue::is_lost);
@@ -195,7 +195,9 @@ impl RepairValues {
                 number += 1;
             }
         }
-        turn.answer(Response::Repair(RepairDone { large: Some(reports), ..done }))
+        // The engine has reported the archived versions that are lost.
+        done.large.get_or_insert_default().extend(reports);
+        turn.answer(Response::Repair(done))
     }
 }
 

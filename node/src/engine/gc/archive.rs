@@ -9,7 +9,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use kvorum_protocol::message::{
-    Delete, GetVersions, KeyVersion, Request, RequestOptions, Response, TaskKind,
+    Delete, GetVersions, KeyVersion, OwnerCause, Put, Request, RequestError, RequestOptions,
+    Response, TaskKind,
 };
 use kvorum_protocol::version::ArchiveId;
 use kvorum_protocol::{
@@ -101,12 +102,23 @@ struct Collection {
     /// The keys that are being read, by the indexes of their requests.
     reading: Vec<(RecordKey, BTreeSet<ArchiveId>)>,
     requests: RequestQueue,
-    deletes: u64,
+    /// The keys that are being deleted. The indexes of their requests follow those of the reads.
+    deleting: Vec<(BucketName, Key)>,
+    writes: u64,
 }
 
 /// Whether this node is the first reachable owner of a partition.
 fn is_responsible(turn: &Turn<'_>, class: ClassId, partition: PartitionId) -> bool {
     turn.view.owners(class, partition).into_iter().find(|node| turn.reaches(*node)) == Some(turn.me)
+}
+
+fn is_of_corruption(error: &RequestError) -> bool {
+    match error {
+        RequestError::Unavailable { causes, .. } | RequestError::AppliedBelowW { causes, .. } => {
+            causes.iter().any(|failure| failure.cause == OwnerCause::Damaged)
+        }
+        error => *error == RequestError::Damaged,
+    }
 }
 
 impl Collection {
@@ -133,6 +145,7 @@ impl Collection {
 
     fn queue_reads(&mut self, turn: &Turn<'_>) {
         self.reading.clear();
+        self.deleting.clear();
         while self.reading.len() < limits::ARCHIVE_REQUESTS
             && let Some((key, ids)) = self.notices.pop_first()
         {
@@ -156,13 +169,24 @@ impl Collection {
     ) {
         ids.retain(|id| !versions.iter().any(|version| id.may_belong_to(version)));
         for archive_key in ids.into_iter().filter_map(|id| id.key(&key.key)) {
-            self.deletes += 1;
-            let operation = OperationId(u128::from(turn.token.0) << 64 | u128::from(self.deletes));
-            let options = RequestOptions { strict: true, ..RequestOptions::new(operation) };
-            let bucket = key.bucket.archive();
+            let (bucket, options) = (key.bucket.archive(), self.write_options(turn));
+            let index = limits::ARCHIVE_REQUESTS + self.deleting.len();
+            self.deleting.push((bucket.clone(), archive_key.clone()));
             let delete = Delete { bucket, key: archive_key, replaces: Replaces::Latest, options };
-            self.requests.push(0, Request::Delete(delete));
+            self.requests.push(index, Request::Delete(delete));
         }
+    }
+
+    /// A record that is corrupt on all owners cannot be deleted. A put repairs it, and tombstone GC removes the expired value.
+    fn queue_overwrite(&mut self, turn: &Turn<'_>, (bucket, key): (BucketName, Key)) {
+        let put = Put::new(bucket, key, Bytes::new(), Replaces::Latest, self.write_options(turn));
+        self.requests.push(0, Request::Put(Put { ttl_ms: Some(1), ..put }));
+    }
+
+    fn write_options(&mut self, turn: &Turn<'_>) -> RequestOptions {
+        self.writes += 1;
+        let operation = OperationId(u128::from(turn.token.0) << 64 | u128::from(self.writes));
+        RequestOptions { strict: true, ..RequestOptions::new(operation) }
     }
 
     fn scan(&self, turn: &mut Turn<'_>) {
@@ -220,8 +244,14 @@ impl Machine for Collection {
 
     fn on_response(&mut self, turn: &mut Turn<'_>, index: usize, response: Response) -> Progress {
         self.requests.note_response();
-        if let Response::Versions(done) = response {
-            self.queue_deletes(turn, self.reading[index].clone(), &done.versions);
+        match (response, index.checked_sub(limits::ARCHIVE_REQUESTS)) {
+            (Response::Versions(done), _) => {
+                self.queue_deletes(turn, self.reading[index].clone(), &done.versions);
+            }
+            (Response::Error { error }, Some(index)) if is_of_corruption(&error) => {
+                self.queue_overwrite(turn, self.deleting[index].clone());
+            }
+            _ => {}
         }
         self.proceed(turn)
     }

@@ -8,7 +8,7 @@ use kvorum_protocol::message::{
     GetRange, GetState, GetValue, KeyState, LimitKind, Request, RequestError, Response,
 };
 use kvorum_protocol::version::{ArchiveId, Archived};
-use kvorum_protocol::{Dot, VersionSet, limits};
+use kvorum_protocol::{Dot, Manifest, VersionSet, limits};
 
 use super::RequestQueue;
 use crate::engine::kernel::machine::{Machine, Progress, Turn, error_of};
@@ -107,7 +107,7 @@ impl Load {
             }
             Response::Range(range) => value.value = range.bytes,
             Response::Error { error: RequestError::Damaged } if is_copied => {
-                value.large = Some(version.id.manifest(&version.contents));
+                value.large = Some(lost_manifest(version));
             }
             other => return Err(error_of(other)),
         }
@@ -125,6 +125,15 @@ impl Load {
         turn.answer(self.response.clone());
         Progress::Done
     }
+}
+
+/// Stands for lost contents. Clients identify a value by the hashes of parts with the usual pieces, so an unknown hash comes with others.
+fn lost_manifest(version: ArchivedVersion) -> Manifest {
+    let mut manifest = version.id.manifest(&version.contents);
+    if version.contents.hash.is_none() {
+        manifest.parts.iter_mut().for_each(|part| part.coding.piece_bytes /= 2);
+    }
+    manifest
 }
 
 fn index_of(versions: &[ArchivedVersion], value: &GetValue) -> Option<usize> {

@@ -50,7 +50,7 @@ impl ReadArchived {
         let start = self.range.offset as usize;
         let end = start + self.range.length as usize;
         if contents.len() != self.range.part.length as usize || end > contents.len() {
-            return fail(turn, RequestError::Damaged);
+            return self.read_versions(turn);
         }
         turn.answer(Response::Range(RangeDone { bytes: contents.slice(start..end) }));
         Progress::Done

@@ -1,10 +1,11 @@
 //! Manual repair of a key with versioning: first its record, and then the archived contents of its versions.
 
-use kvorum_protocol::RecordKey;
 use kvorum_protocol::message::{
-    Repair, RepairDone, RepairTarget, Request, RequestError, RequestOptions, Response,
+    OwnerCause, Repair, RepairDone, RepairHolding, RepairTarget, RepairedOwner, RepairedValue,
+    Request, RequestError, RequestOptions, Response,
 };
 use kvorum_protocol::version::ArchiveId;
+use kvorum_protocol::{Dot, RecordKey};
 use kvorum_store::{StoreEvent, StoreRequest};
 
 use super::RequestQueue;
@@ -22,6 +23,8 @@ pub(crate) struct RepairHistory {
     /// Its result, to which those of the contents are added.
     done: Option<RepairDone>,
     repairs: RequestQueue,
+    /// The archived versions, by the indexes of their repairs.
+    versions: Vec<Dot>,
     deadline_ns: u64,
 }
 
@@ -33,7 +36,15 @@ impl RepairHistory {
         deadline_ns: u64,
     ) -> RepairHistory {
         let repairs = RequestQueue::default();
-        RepairHistory { key, first: Some(first), options, done: None, repairs, deadline_ns }
+        RepairHistory {
+            key,
+            first: Some(first),
+            options,
+            done: None,
+            versions: Vec::new(),
+            repairs,
+            deadline_ns,
+        }
     }
 
     fn proceed(&mut self, turn: &mut Turn<'_>) -> Progress {
@@ -50,8 +61,17 @@ fn end(turn: &mut Turn<'_>, response: Response) -> Progress {
     Progress::Done
 }
 
-/// Adds the repair of archived contents to that of their key, which has the same owners.
-fn add(done: &mut RepairDone, contents: &RepairDone) {
+/// Adds the repair of archived contents to that of their key, which has the same owners. Lost ones are reported like a lost large value.
+fn add(done: &mut RepairDone, dot: Dot, contents: &RepairDone) {
+    let lacks_contents = |owner: &RepairedOwner| {
+        matches!(owner.before, Some(RepairHolding::Nothing | RepairHolding::Damaged))
+            && owner.cause.is_none_or(|cause| cause == OwnerCause::Damaged)
+    };
+    if contents.owners.iter().all(lacks_contents) {
+        let lost = RepairedValue { dot, parts: 1, lacking: 1, unreadable: 1, silent: Vec::new() };
+        done.large.get_or_insert_default().push(lost);
+        return;
+    }
     done.differing = done.differing.max(contents.differing);
     done.left = done.left.max(contents.left);
     for owner in &mut done.owners {
@@ -70,11 +90,11 @@ impl Machine for RepairHistory {
         Progress::Waiting
     }
 
-    fn on_response(&mut self, turn: &mut Turn<'_>, _index: usize, response: Response) -> Progress {
+    fn on_response(&mut self, turn: &mut Turn<'_>, index: usize, response: Response) -> Progress {
         let Response::Repair(repaired) = response else { return end(turn, response) };
         if let Some(done) = &mut self.done {
             self.repairs.note_response();
-            add(done, &repaired);
+            add(done, self.versions[index], &repaired);
             return self.proceed(turn);
         }
         if repaired.owners.iter().any(|owner| owner.node == turn.me && owner.cause.is_some()) {
@@ -90,10 +110,13 @@ impl Machine for RepairHistory {
             StoreEvent::Read { result: Ok(set), .. } => {
                 let versions = set.iter().flat_map(|set| set.versions());
                 let archived = versions.filter(|(_, version)| version.archived.is_some());
-                for key in archived.filter_map(|it| ArchiveId::of(it).key(&self.key.key)) {
+                for entry @ (dot, _) in archived {
+                    let Some(key) = ArchiveId::of(entry).key(&self.key.key) else { continue };
                     let target = RepairTarget::Key { bucket: self.key.bucket.archive(), key };
                     let options = self.options.clone();
-                    self.repairs.push(0, Request::Repair(Repair { target, options }));
+                    self.repairs
+                        .push(self.versions.len(), Request::Repair(Repair { target, options }));
+                    self.versions.push(*dot);
                 }
                 return self.proceed(turn);
             }
