@@ -387,9 +387,8 @@ impl KeyWrite<'_> {
             self.edit(revision_of(there), VersionEdit::Retag { prefix: String::new(), tags })
                 .await?;
         }
-        let has_room = |it: &Value| tagged_incomplete(&it.about).is_some();
-        if let Some(kept) = kept_newest.filter(|it| !it.is_incomplete && has_room(it)) {
-            self.tag_incomplete(revision_of(kept), true).await?;
+        if let (Some(kept), Some(first)) = (kept_newest, insertions.first()) {
+            self.tag_before_insertion(kept, first).await?;
         }
         let has_insertions = !insertions.is_empty();
         let mut remaining = Remaining {
@@ -483,6 +482,15 @@ impl KeyWrite<'_> {
         }
         remaining.removals.retain(|it| it.dot != unneeded.dot);
         Ok(Some(unneeded))
+    }
+
+    /// Does nothing if the first insertion is lost. A mirror tries that one in every scan, which must not change the key each time.
+    async fn tag_before_insertion(&mut self, newest: &Value, first: &Value) -> Outcome<()> {
+        let needs_tag = !newest.is_incomplete && tagged_incomplete(&newest.about).is_some();
+        if needs_tag && !first.is_lost().await.map_err(|it| self.unread(it))? {
+            self.tag_incomplete(revision_of(newest), true).await?;
+        }
+        Ok(())
     }
 
     /// Sets or removes the tag of an incomplete history.
