@@ -1,7 +1,7 @@
 //! Encodes the archived versions of a set compactly, because every write of a key carries up to a thousand of them.
 //!
 //! They are sorted by revision, and each is stored as a difference from the one before. Their clock entries and history entries are
-//! implied. One takes about 22 bytes, and the tags of an S3 object add about 20.
+//! implied. One takes about 22 bytes, and the tags of an S3 object add about 40.
 
 use bytes::Bytes;
 
