@@ -235,9 +235,10 @@ impl Task for RepairValues {
                 self.load(turn, done, read.values)
             }
             (Phase::Loading(done, mut values), Response::Versions(read)) => {
-                values.extend(
-                    read.versions.into_iter().map(|it| it.value).find(|it| it.large.is_some()),
-                );
+                let mut versions = read.versions.into_iter();
+                if let Some(loaded) = versions.find(|version| version.value.large.is_some()) {
+                    values.push(loaded.value);
+                }
                 self.load(turn, done, values)
             }
             // A CRDT is never a large value.
