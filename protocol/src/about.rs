@@ -8,6 +8,10 @@ use crate::limits;
 /// The tag with which the S3 gateway marks an object that everyone may read.
 pub const ACL_TAG: &str = ":acl";
 
+/// The tag of a key's newest version while a restore or a mirror copies older ones beneath it. Its value is the write time of the last of
+/// them, or empty before the first. A copy of the value must not have it.
+pub const INCOMPLETE_TAG: &str = ":incomplete";
+
 crate::wire_struct! {
     /// The metadata of a value.
     #[derive(Default, PartialOrd, Ord)]
@@ -71,6 +75,13 @@ impl About {
         let tags = self.tags().iter().filter(|tag| !tag.name.starts_with(prefix)).chain(tags);
         let tags = tags.map(|tag| (tag.name.clone(), tag.value.clone()));
         About { written_ms: self.written_ms, ..About::described(content_type, tags) }
+    }
+
+    /// A copy with the [`INCOMPLETE_TAG`], unless there is no room for it. `copied_ms` is the tag's value.
+    pub fn tagged_incomplete(&self, copied_ms: Option<u64>) -> Option<About> {
+        let value = copied_ms.map_or(String::new(), |at_ms| at_ms.to_string());
+        let tag = Tag { name: INCOMPLETE_TAG.to_owned(), value };
+        Some(self.retagged(INCOMPLETE_TAG, &[tag])).filter(About::is_valid)
     }
 
     /// The size that counts towards [`limits::DESCRIPTION_BYTES`].

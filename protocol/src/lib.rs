@@ -31,7 +31,7 @@ pub mod text;
 pub mod version;
 pub mod watch;
 
-pub use about::{ACL_TAG, About, Description, Tag};
+pub use about::{ACL_TAG, About, Description, INCOMPLETE_TAG, Tag};
 pub use access::{AccessToken, Grant, Rights, ShownToken, TokenDigest, TokenId, TokenName};
 pub use certificate::CertificateFault;
 pub use context::{Context, ContextError, ContextKeys};

@@ -627,17 +627,46 @@ def test_a_restore_that_keeps_completes_an_interrupted_history(cluster, is_delet
     assert ours[: len(theirs)] == theirs
 
 
+@pytest.mark.parametrize("has_room_for_tag", [False, True])
+def test_a_restore_that_keeps_resumes_where_it_was_interrupted(cluster, has_room_for_tag):
+    site = cluster(1)
+    for name in "docs", "copy":
+        site.kv("bucket", "create", name, "--rule", "consensus", "--versioning", "enabled")
+    docs, copy = (site.connect().bucket(name, text=True) for name in ("docs", "copy"))
+    for number in range(500):
+        docs.put("plan", str(number))
+        # Each version gets a write time of its own.
+        time.sleep(0.002)
+    docs.put("plan", "newest", tags={} if has_room_for_tag else {"x": "y" * 4095})
+    site.kv("backup", "create", "repo")
+    restore = "restore", "repo", "-b", "docs", "--into", "copy", "--existing", "keep"
+    first = site.spawn(KV, *restore)
+    while len(copy.versions("plan")) < 5 and first.poll() is None:
+        pass
+    first.kill()
+    first.wait()
+    removed = copy.versions("plan")[1:3] if has_room_for_tag else []
+    for version in removed:
+        copy.delete_version("plan", version.revision)
+    site.kv(*restore)
+    theirs, ours = ([it.version.about for it in keys.versions("plan")] for keys in (docs, copy))
+    assert ours == [it for it in theirs if it not in [gone.version.about for gone in removed]]
+
+
 def test_the_tag_of_an_incomplete_history_stays_with_its_key(cluster):
     site = cluster(1)
     site.kv("bucket", "create", "docs", "--rule", "consensus", "--versioning", "enabled")
     docs, s3 = site.connect().bucket("docs", text=True), site.s3()
+    docs.put("plan", "0")
     docs.put("plan", "1", tags={":incomplete": ""})
     s3.copy_object(Bucket="docs", Key="copy", CopySource="docs/plan")
     assert ":incomplete" not in str(docs.versions("copy"))
     assert b":incomplete" not in site.kv("export", "-b", "docs")
     site.kv("backup", "create", "repo")
     docs.put("plan", "2")
-    said = site.run(KV, "restore", "repo", "--existing", "keep").stderr
+    site.kv("restore", "repo", "--existing", "keep")
+    docs.delete_version("plan", docs.versions("plan")[-1].revision)
+    said = site.run(KV, "restore", "repo", "--existing", "keep", exits=6).stderr
     assert b"the history of plan stays incomplete" in said
 
 

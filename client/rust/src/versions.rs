@@ -25,9 +25,6 @@ use crate::bucket::{Bucket, Reply, Settings, accept_put};
 use crate::call::only;
 use crate::error::OperationError;
 
-/// The tag of a key's newest version while a restore or a mirror copies older ones beneath it. A copy of the value must not have it.
-pub const INCOMPLETE_TAG: &str = ":incomplete";
-
 impl Bucket {
     /// The metadata of a key's versions and delete markers, the newest first. The one with `revision`, or with 0 the newest, can be read
     /// with [`Bucket::open`] and [`exact`](crate::large::OpenRequest::exact).

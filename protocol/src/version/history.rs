@@ -16,7 +16,7 @@ use super::clock::Dot;
 use super::conditional::{ConditionalWrite, Decision};
 use super::mint::Change;
 use super::set::{Version, VersionSet};
-use crate::about::{About, Tag};
+use crate::about::{About, INCOMPLETE_TAG, Tag};
 use crate::limits;
 
 crate::wire_enum! {
@@ -96,10 +96,17 @@ impl VersionSet {
             .is_some_and(|it| it.0.counter == revision && !self.is_overwritten(it, versioning))
     }
 
-    /// Gives a version the next revision. It keeps its actor, by which its fragments are found.
+    /// Gives a version the next revision. It keeps its actor, by which its fragments are found. Its [`INCOMPLETE_TAG`] gets the write
+    /// time of the version that has just been added.
     pub(super) fn make_newest(&mut self, revision: u64) {
+        let copied_ms = self.newest().and_then(|(_, added)| added.about.written_ms);
         let found = self.written().find(|(dot, _)| dot.counter == revision);
-        let (dot, version) = found.cloned().expect("the write has not replaced it");
+        let (dot, mut version) = found.cloned().expect("the write has not replaced it");
+        if version.about.tag(INCOMPLETE_TAG).is_some()
+            && let Some(about) = version.about.tagged_incomplete(copied_ms)
+        {
+            version.about = about;
+        }
         let agreement = self.agreement.get_or_insert_default();
         agreement.count += 1;
         let moved = Dot::new(dot.actor, agreement.count);
@@ -243,7 +250,11 @@ impl VersionSet {
         let has_older = self.written().any(|(_, it)| !is_expired(it, wall_ms));
         let current = self.current().filter(|(_, it)| has_older && is_expired(it, wall_ms));
         let marker = current.map(|(dot, it)| {
-            let about = About { written_ms: it.expires_at_ms, description: None };
+            let mut about = About { written_ms: it.expires_at_ms, description: None };
+            // The history beneath the marker is as incomplete as before.
+            if let Some(tag) = it.about.tags().iter().find(|tag| tag.name == INCOMPLETE_TAG) {
+                about = about.retagged(INCOMPLETE_TAG, std::slice::from_ref(tag));
+            }
             (
                 *dot,
                 Version {

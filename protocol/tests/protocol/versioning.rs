@@ -4,7 +4,7 @@ use kvorum_protocol::codec::{decode, encode};
 use kvorum_protocol::limits::{ALWAYS_INLINE_BYTES, INLINE_VALUE_BYTES, VERSIONS};
 use kvorum_protocol::version::Decision::{self, Applied};
 use kvorum_protocol::version::{ConditionalWrite, Floor, HistoryEntry};
-use kvorum_protocol::{Change, VersionEdit, VersionSet, Versioning};
+use kvorum_protocol::{About, Change, INCOMPLETE_TAG, VersionEdit, VersionSet, Versioning};
 
 use crate::samples::consensus::{decide, leading, write};
 use crate::samples::value;
@@ -98,6 +98,24 @@ fn an_old_version_goes_beneath_the_newest_which_keeps_its_value_and_role() {
     assert_eq!(insert(&mut set, Versioning::Suspended, value("null"), 6), Applied(7));
     assert_eq!(entries(&set)[2..], [entry(7, true, false), entry(8, false, true)]);
     assert_eq!(set.revision(), 0);
+}
+
+#[test]
+fn the_tag_of_an_incomplete_history_names_the_last_copied_version_and_outlives_an_expiry() {
+    let newest_tag = |set: &VersionSet| {
+        let (_, newest) = set.history()[0].0;
+        newest.about.tag(INCOMPLETE_TAG).map(str::to_owned)
+    };
+    let versioning = Versioning::Enabled;
+    let mut set = leading(Floor::default());
+    let about = About::default().tagged_incomplete(None).unwrap();
+    decide(&mut set, ConditionalWrite { versioning, about, ..write(1, sized(1, Some(5)), None) });
+    let about = About { written_ms: Some(42), description: None };
+    let old = write(2, value("old"), None);
+    decide(&mut set, ConditionalWrite { versioning, about, beneath: Some(1), ..old });
+    assert_eq!(newest_tag(&set).as_deref(), Some("42"));
+    set.delete_expired(5);
+    assert_eq!((set.revision(), newest_tag(&set).as_deref()), (0, Some("42")));
 }
 
 #[test]

@@ -84,6 +84,9 @@ struct Tally {
     expired: u64,
     /// The keys that the backup could not read in full.
     left_out: u64,
+    /// The keys whose history an interrupted copy has left incomplete, and `keep` could not complete.
+    #[serde(skip)]
+    with_gap: u64,
     #[serde(skip)]
     failures: Vec<Failure>,
 }
@@ -574,6 +577,7 @@ impl Tally {
                     "the history of {} stays incomplete: it has changed since a copy was interrupted. --existing replace completes it, but removes newer versions. --into restores a copy.",
                     key_text(&entry.key)
                 ));
+                self.with_gap += 1;
             }
             let done = written.and_then(|Written { done, lost, .. }| match lost.is_empty() {
                 true => Ok(done),
@@ -646,6 +650,12 @@ impl Tally {
         progress.end(&summary);
         if output.is_json() {
             output.report(self)?;
+        }
+        if self.with_gap > 0 {
+            let count = units::plural(self.with_gap, "key");
+            let message = format!("The restore is complete except for the history of {count}.");
+            return Err(Failure::new(ExitCode::Unknown, message)
+                .advise("Restore each key that is named above with --prefix, and with --existing replace or --into."));
         }
         if self.left_out == 0 {
             return Ok(ExitCode::Success);

@@ -5,6 +5,7 @@
 //! even if the copy is interrupted. A full key has room for one copied version, and loses the unneeded ones in between.
 //!
 //! The newest version has a tag until all others are beneath it. That tells an interrupted copy from a history whose versions were removed.
+//! The nodes note in it how far the copy has come, so that a resumed one does not add a version again that was removed meanwhile.
 //!
 //! A cluster of an earlier release can add a version only as the newest. It gets the oldest first, and each is current for a moment.
 
@@ -12,9 +13,8 @@ use std::collections::VecDeque;
 use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
-use kvorum_client::versions::INCOMPLETE_TAG;
 use kvorum_client::{OperationError, PutError};
-use kvorum_protocol::{About, Dot, RequestError, Tag, VersionEdit};
+use kvorum_protocol::{Dot, INCOMPLETE_TAG, RequestError, Tag, VersionEdit};
 
 use crate::copy::write::compare::{Comparison, Difference, Metadata};
 use crate::copy::write::value::Value;
@@ -92,13 +92,17 @@ struct Remaining<'v> {
     newest: Option<Dot>,
 }
 
-fn incomplete_tag() -> Tag {
-    Tag { name: INCOMPLETE_TAG.to_owned(), value: String::new() }
-}
-
-/// The metadata with the tag of an incomplete history, unless it has no room for that.
-fn tagged_incomplete(about: &About) -> Option<About> {
-    Some(about.retagged(INCOMPLETE_TAG, &[incomplete_tag()])).filter(About::is_valid)
+/// How many of the `missing` versions an interrupted copy had already added, before someone removed them. The oldest is first.
+fn count_removed(missing: &[&Value], newest: &Value, beneath: Option<&Value>) -> usize {
+    let Some(copied_ms) = newest.copied_ms else { return 0 };
+    if beneath.is_some_and(|it| it.about.written_ms == Some(copied_ms)) {
+        return 0;
+    }
+    // Of several versions with that time, only the first is known to have been added.
+    match missing.iter().position(|it| it.about.written_ms == Some(copied_ms)) {
+        Some(last_added) => last_added + 1,
+        None => missing.iter().take_while(|it| it.about.written_ms < Some(copied_ms)).count(),
+    }
 }
 
 /// The wanted versions that were written after one that the source lacks, the oldest first. A null version would replace a `found` one.
@@ -132,7 +136,7 @@ impl KeyWrite<'_> {
             if keeps && std::mem::take(&mut may_fill_gap) && self.fill_gap(&intact, &found).await? {
                 continue;
             }
-            self.keeps_gap = keeps && found.iter().any(|it| it.is_incomplete);
+            self.keeps_gap = keeps && self.has_gap(&intact, &found).await?;
             let mut plan =
                 self.plan(intact.clone(), &found, lost.iter().any(|it| it.is_null)).await?;
             // A key has one null version, so the source's has replaced the target's, whatever their times.
@@ -195,17 +199,26 @@ impl KeyWrite<'_> {
 
     /// Completes a copy that was interrupted after its newest version. Returns whether there was one.
     async fn fill_gap(&mut self, wanted: &[&Value], found: &[Value]) -> Outcome<bool> {
-        let Some(newest) = found.first().filter(|it| it.is_incomplete) else { return Ok(false) };
+        let Some(newest) = found.first() else { return Ok(false) };
+        let lacks_room_for_tag = newest.about.tagged_incomplete(None).is_none();
+        if !newest.is_incomplete && !lacks_room_for_tag {
+            return Ok(false);
+        }
         let index = self.comparison().position(wanted, newest).await;
         let Some(index) = index.map_err(|it| self.unread(it))? else { return Ok(false) };
         let older = &wanted[index + 1..];
-        let insertions = match found.get(1) {
+        let mut insertions = match found.get(1) {
             Some(beneath) => match self.newer_than(older, beneath, found).await? {
                 Some(newer) => newer,
                 None => written_after(older, beneath, found),
             },
             None => older.iter().rev().copied().collect(),
         };
+        insertions.drain(..count_removed(&insertions, newest, found.get(1)));
+        let is_original = newest.dot == wanted[index].dot;
+        if !newest.is_incomplete && (is_original || insertions.is_empty()) {
+            return Ok(false);
+        }
         // An interrupted replacement has yet to move such versions, which only another one may do.
         for there in &found[1..] {
             let index = self.comparison().position(&insertions, there).await;
@@ -219,6 +232,16 @@ impl KeyWrite<'_> {
         let plan = Plan { insertions, kept_newest: Some(newest), ..Plan::default() };
         self.apply(plan, Some(newest)).await?;
         Ok(true)
+    }
+
+    /// Whether the target lacks a wanted version beneath one that has the tag of an interrupted copy.
+    async fn has_gap(&self, wanted: &[&Value], found: &[Value]) -> Outcome<bool> {
+        let Some(tagged) = found.iter().find(|it| it.is_incomplete) else { return Ok(false) };
+        let older = wanted.iter().filter(|it| it.about.written_ms <= tagged.about.written_ms);
+        let comparisons = [self.comparison()];
+        let difference =
+            Difference::between(older.copied().collect(), found.iter().collect(), &comparisons);
+        Ok(!difference.await.map_err(|it| self.unread(it))?.missing.is_empty())
     }
 
     /// The wanted versions above one of the target, the oldest first. `None` if that one is not wanted, or if a null version is among them,
@@ -267,7 +290,7 @@ impl KeyWrite<'_> {
             None => Vec::new(),
         };
         let is_incomplete = newer.len() > 1 && self.can_insert().await?;
-        let about = tagged_incomplete(&current.about).filter(|_| is_incomplete);
+        let about = current.about.tagged_incomplete(None).filter(|_| is_incomplete);
         let about = about.unwrap_or_else(|| current.about.clone());
         let is_conditional = self.target.needs_condition(false, false);
         let put = self.put(current, None, |put| match is_conditional {
@@ -382,7 +405,7 @@ impl KeyWrite<'_> {
         let tagged = found_newest.filter(|it| it.is_incomplete && appends.is_empty());
         for (there, wanted) in retags {
             let is_tagged = tagged.is_some_and(|it| it.dot == there.dot);
-            let about = tagged_incomplete(&wanted.about).filter(|_| is_tagged);
+            let about = wanted.about.tagged_incomplete(there.copied_ms).filter(|_| is_tagged);
             let tags = about.as_ref().unwrap_or(&wanted.about).tags().to_vec();
             self.edit(revision_of(there), VersionEdit::Retag { prefix: String::new(), tags })
                 .await?;
@@ -438,7 +461,7 @@ impl KeyWrite<'_> {
         let is_marker = version.is_marker;
         let is_conditional = self.target.needs_condition(is_null, is_marker);
         let about = match place {
-            Place::Above { is_incomplete: true, .. } => tagged_incomplete(&version.about),
+            Place::Above { is_incomplete: true, .. } => version.about.tagged_incomplete(None),
             _ => None,
         };
         let about = about.unwrap_or_else(|| version.about.clone());
@@ -486,7 +509,7 @@ impl KeyWrite<'_> {
 
     /// Does nothing if the first insertion is lost. A mirror tries that one in every scan, which must not change the key each time.
     async fn tag_before_insertion(&mut self, newest: &Value, first: &Value) -> Outcome<()> {
-        let needs_tag = !newest.is_incomplete && tagged_incomplete(&newest.about).is_some();
+        let needs_tag = !newest.is_incomplete && newest.about.tagged_incomplete(None).is_some();
         if needs_tag && !first.is_lost().await.map_err(|it| self.unread(it))? {
             self.tag_incomplete(revision_of(newest), true).await?;
         }
@@ -495,7 +518,8 @@ impl KeyWrite<'_> {
 
     /// Sets or removes the tag of an incomplete history.
     async fn tag_incomplete(&mut self, revision: u64, is_incomplete: bool) -> Outcome<()> {
-        let tags = Vec::from_iter(is_incomplete.then(incomplete_tag));
+        let tag = Tag { name: INCOMPLETE_TAG.to_owned(), value: String::new() };
+        let tags = if is_incomplete { vec![tag] } else { Vec::new() };
         self.edit(revision, VersionEdit::Retag { prefix: INCOMPLETE_TAG.to_owned(), tags }).await
     }
 

@@ -5,11 +5,12 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
 use futures_util::TryStreamExt;
-use kvorum_client::versions::INCOMPLETE_TAG;
 use kvorum_client::{Client, Source};
 use kvorum_protocol::codec::encode;
 use kvorum_protocol::message::{GetValue, KeyVersion};
-use kvorum_protocol::{About, BucketName, ContentHash, Dot, Key, Manifest, MergeRule};
+use kvorum_protocol::{
+    About, BucketName, ContentHash, Dot, INCOMPLETE_TAG, Key, Manifest, MergeRule,
+};
 use tokio::sync::OnceCell;
 
 use crate::copy::line::Held;
@@ -94,6 +95,8 @@ pub(crate) struct Value {
     pub(super) is_marker: bool,
     /// It has the [`INCOMPLETE_TAG`], which `about` omits.
     pub(super) is_incomplete: bool,
+    /// That tag's value: the write time of the last version that was copied beneath this one.
+    pub(super) copied_ms: Option<u64>,
     /// Its name in the cluster that it was read from. A file has none.
     pub(super) dot: Option<Dot>,
 }
@@ -127,6 +130,7 @@ impl Value {
             is_null: true,
             is_marker: false,
             is_incomplete: false,
+            copied_ms: None,
             dot: None,
         }
     }
@@ -139,7 +143,7 @@ impl Value {
         values: &Arc<LargeValues>,
     ) -> Value {
         let value = &version.value;
-        let is_incomplete = value.about.tag(INCOMPLETE_TAG).is_some();
+        let incomplete = value.about.tag(INCOMPLETE_TAG);
         let large = value.large.is_some().then(|| {
             let values = Arc::clone(values);
             let key = key.clone();
@@ -154,7 +158,8 @@ impl Value {
             about: without_incomplete_tag(value.about.clone()),
             is_null: version.is_null,
             is_marker: version.is_marker,
-            is_incomplete,
+            is_incomplete: incomplete.is_some(),
+            copied_ms: incomplete.and_then(|it| it.parse().ok()),
             dot: Some(value.dot),
         }
     }

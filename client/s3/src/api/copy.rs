@@ -96,7 +96,7 @@ fn inherited(source: &About) -> About {
         object::PART_CHECKSUMS,
         object::OBJECT_TAG,
         object::ACL,
-        kvorum_client::versions::INCOMPLETE_TAG,
+        kvorum_protocol::INCOMPLETE_TAG,
     ] {
         about = about.retagged(name, &[]);
     }
