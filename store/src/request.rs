@@ -430,6 +430,32 @@ pub struct ScanRange {
     pub live_only: bool,
 }
 
+impl ScanRange {
+    /// A page of all keys and tombstones that a node has of a bucket as an owner.
+    pub fn of_bucket(
+        class: ClassId,
+        partitions: Vec<PartitionId>,
+        bucket: BucketName,
+        after: Option<Key>,
+        limit: u32,
+    ) -> ScanRange {
+        ScanRange {
+            space: Space::Owned,
+            class,
+            partitions,
+            bucket,
+            prefix: Bytes::new(),
+            after,
+            limit,
+            wanted: Wanted::Keys,
+            unexpired_only: false,
+            delimiter: Bytes::new(),
+            digests: false,
+            live_only: false,
+        }
+    }
+}
+
 /// The filter of a scan. A page examines at most [`crate::ShardOptions::scan_examined_keys`] keys, however few match.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Wanted {

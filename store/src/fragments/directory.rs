@@ -41,11 +41,18 @@ pub(super) struct Place<F> {
     pub(super) files: Arc<F>,
     /// The stamp that it has unless another process has changed it since its last listing. `None` if it must be listed.
     stamp: Mutex<Option<u64>>,
+    /// Whether a power cut could bring back a removed file. Locked during the sync that ends this.
+    has_unsynced_removal: Mutex<bool>,
 }
 
 impl<F: Files> Place<F> {
-    fn new(files: Arc<F>) -> Arc<Place<F>> {
-        Arc::new(Place { files, stamp: Mutex::new(None) })
+    fn new(files: Arc<F>, stamp: Option<u64>) -> Arc<Place<F>> {
+        let has_unsynced_removal = Mutex::new(false);
+        Arc::new(Place { files, stamp: Mutex::new(stamp), has_unsynced_removal })
+    }
+
+    fn has_unsynced_removal(&self) -> MutexGuard<'_, bool> {
+        self.has_unsynced_removal.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn stamp(&self) -> MutexGuard<'_, Option<u64>> {
@@ -63,7 +70,23 @@ impl<F: Files> Place<F> {
 
     /// Removes a file, which may be gone already.
     fn remove(&self, file: &str) -> Result<(), FileError> {
-        self.change(|files| remove(files, file))
+        let mut has_unsynced_removal = self.has_unsynced_removal();
+        match self.change(|files| files.remove(file)) {
+            Err(error) if error.is_not_found() => Ok(()),
+            removed => {
+                *has_unsynced_removal = true;
+                removed
+            }
+        }
+    }
+
+    fn sync_removals(&self) -> Result<(), FileError> {
+        let mut has_unsynced_removal = self.has_unsynced_removal();
+        if *has_unsynced_removal {
+            self.files.sync_dir()?;
+            *has_unsynced_removal = false;
+        }
+        Ok(())
     }
 
     fn has_changed(&self) -> bool {
@@ -105,7 +128,7 @@ impl<F: Files> FragmentDirectory<F> {
     /// Knows no subdirectory, and does no I/O.
     pub(super) fn flat(files: Arc<F>) -> FragmentDirectory<F> {
         FragmentDirectory {
-            top: Place::new(files),
+            top: Place::new(files, None),
             subdirectories: RwLock::default(),
             is_split: AtomicBool::new(false),
         }
@@ -116,12 +139,12 @@ impl<F: Files> FragmentDirectory<F> {
     /// # Errors
     /// The I/O error. Nothing that was sealed is lost, and it can be called again.
     pub fn open(files: Arc<F>) -> Result<(FragmentDirectory<F>, Vec<FragmentName>), FileError> {
-        let top = Place::new(files);
+        let top = Place::new(files, None);
         let mut sealed = top.open()?;
         let mut subdirectories = BTreeMap::new();
         for name in top.files.subdirectories()? {
             let Some(keys) = keys_of(&name) else { continue };
-            let place = Place::new(Arc::new(top.files.subdirectory(&name)?));
+            let place = Place::new(Arc::new(top.files.subdirectory(&name)?), None);
             sealed.extend(place.open()?.into_iter().filter(|it| keys.contains(&it.key)));
             subdirectories.insert(name, place);
         }
@@ -164,8 +187,8 @@ impl<F: Files> FragmentDirectory<F> {
         let mut known = self.subdirectories.write().unwrap_or_else(PoisonError::into_inner);
         let place = known.entry(name.to_owned()).or_insert_with(|| {
             // No fragment is there yet, so it needs no listing.
-            let stamp = Mutex::new(files.stamp());
-            Arc::new(Place { files: Arc::new(files), stamp })
+            let stamp = files.stamp();
+            Place::new(Arc::new(files), stamp)
         });
         Ok(Arc::clone(place))
     }
@@ -205,6 +228,16 @@ impl<F: Files> FragmentDirectory<F> {
             }
             Some(created) => created,
         }
+    }
+
+    /// Makes a new name in `place` durable. A file of that name may have been removed from the top directory because it was corrupt. If a
+    /// power cut brought it back, it would hide the new one.
+    pub(super) fn sync_new_name(&self, place: &Place<F>) -> Result<(), FileError> {
+        place.files.sync_dir()?;
+        if self.is_split() {
+            self.top.sync_removals()?;
+        }
+        Ok(())
     }
 
     /// Removes a file wherever it is. Continues after a failure, and returns the first error.

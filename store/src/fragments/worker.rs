@@ -166,13 +166,14 @@ impl<F: Files> FragmentWorker<F> {
 
     fn seal(&mut self, name: &FragmentName, length: u32) -> Result<SealedFragment, FragmentError> {
         self.remove_spoilt()?;
+        let directory = Arc::clone(&self.directory);
         let Some(unsealed) = self.unsealed(name)? else {
             let sealed = self.of_sealed(name, |sealed| Ok(sealed.fragment))?;
             return if sealed.length == length { Ok(sealed) } else { Err(FragmentError::Mismatch) };
         };
         let sealed = unsealed.seal(length).and_then(|sealed| {
             unsealed.place.change(|files| files.rename(&name.unsealed(), &name.to_string()))?;
-            unsealed.place.files.sync_dir()?;
+            directory.sync_new_name(&unsealed.place)?;
             Ok(sealed)
         });
         match &sealed {

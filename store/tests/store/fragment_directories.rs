@@ -60,6 +60,27 @@ fn no_crash_during_a_split_loses_a_sealed_fragment() {
 }
 
 #[test]
+fn no_power_cut_brings_back_a_corrupt_file_that_hides_its_replacement() {
+    let (files, [part, neighbour, _]) = (SimFiles::new(), parts());
+    let recording = files.start_recording();
+    let (mut holder, directory) = start(files.clone());
+    holder.store(&part).unwrap();
+    directory.split();
+    // Creating the subdirectory syncs the top one.
+    holder.store(&neighbour).unwrap();
+    holder.run(FragmentJob::Remove { names: vec![part.name()] });
+    holder.store(&part).unwrap();
+
+    let end = recording.prefix(recording.len());
+    for kept in 0..1_u64 << end.unsynced().min(6) {
+        let files = end.cut(kept);
+        // This corrupts the old file, if it is back.
+        files.flip(&part.name().to_string(), 20, 1);
+        start(files).0.check(&part).unwrap();
+    }
+}
+
+#[test]
 fn a_failed_move_leaves_the_fragment_readable_and_removable() {
     for n in 0..20 {
         let (files, [part, ..]) = (SimFiles::new(), parts());

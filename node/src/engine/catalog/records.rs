@@ -7,11 +7,10 @@
 //! catalog (`epochs/catch_up.rs`), and one of a removed bucket is not stored. If a node has lost its epoch file, its rebuild or anti-entropy
 //! finds the records that are left, and that starts another walk.
 
-use bytes::Bytes;
 use kvorum_protocol::message::{MergeRule, TaskKind};
-use kvorum_protocol::{BucketName, EncodedSet, Key, RecordKey, Space, VersionSet};
+use kvorum_protocol::{BucketName, EncodedSet, Key, RecordKey, VersionSet};
 use kvorum_ring::{ClassId, NodeId};
-use kvorum_store::{Now, ScanPage, ScanRange, StoreEvent, StoreRequest, StoreWrite, Wanted};
+use kvorum_store::{Now, ScanPage, ScanRange, StoreEvent, StoreRequest, StoreWrite};
 
 use crate::engine::Engine;
 use crate::engine::catalog::hints::HintCheck;
@@ -153,20 +152,13 @@ impl Walk {
             turn.wake_at(at_ns);
             return Progress::Waiting;
         }
-        let range = ScanRange {
-            space: Space::Owned,
-            class: self.class,
-            partitions: turn.view.layout().partitions().partitions().collect(),
-            bucket: self.bucket.clone(),
-            prefix: Bytes::new(),
-            after: self.after.clone(),
-            limit: turn.shrink.size(limits::BUCKET_WALK_KEYS) as u32,
-            wanted: Wanted::Keys,
-            unexpired_only: false,
-            delimiter: Bytes::new(),
-            digests: false,
-            live_only: false,
-        };
+        let range = ScanRange::of_bucket(
+            self.class,
+            turn.view.layout().partitions().partitions().collect(),
+            self.bucket.clone(),
+            self.after.clone(),
+            turn.shrink.size(limits::BUCKET_WALK_KEYS) as u32,
+        );
         turn.store(StoreRequest::Scan { token: turn.token, range });
         (self.pending, self.must_repeat) = (1, false);
         Progress::Waiting

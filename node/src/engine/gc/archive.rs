@@ -14,10 +14,10 @@ use kvorum_protocol::message::{
 };
 use kvorum_protocol::version::ArchiveId;
 use kvorum_protocol::{
-    BucketName, Key, OperationId, RecordKey, Replaces, Space, Versioning, limits as bounds,
+    BucketName, Key, OperationId, RecordKey, Replaces, Versioning, limits as bounds,
 };
 use kvorum_ring::{ClassId, PartitionId};
-use kvorum_store::{Now, ScanPage, ScanRange, StoreEvent, StoreRequest, Token, Wanted};
+use kvorum_store::{Now, ScanPage, ScanRange, StoreEvent, StoreRequest, Token};
 
 use crate::engine::Engine;
 use crate::engine::kernel::machine::{Machine, Progress, Turn};
@@ -99,12 +99,19 @@ struct Collection {
     /// The buckets whose archives have yet to be scanned for further notices. The last one is scanned from `after` on.
     unswept: Vec<(BucketName, ClassId)>,
     after: Option<Key>,
-    /// The keys that are being read, by the indexes of their requests.
-    reading: Vec<(RecordKey, BTreeSet<ArchiveId>)>,
     requests: RequestQueue,
-    /// The keys that are being deleted. The indexes of their requests follow those of the reads.
-    deleting: Vec<(BucketName, Key)>,
+    /// What each request is for, by its index.
+    purposes: Vec<Purpose>,
     writes: u64,
+}
+
+#[derive(Clone)]
+enum Purpose {
+    /// Finds out which of these versions the key still has.
+    Read(RecordKey, BTreeSet<ArchiveId>),
+    /// Deletes this key of an archive.
+    Delete(BucketName, Key),
+    Overwrite,
 }
 
 /// Whether this node is the first reachable owner of a partition.
@@ -143,10 +150,14 @@ impl Collection {
         Progress::Waiting
     }
 
+    fn queue(&mut self, request: Request, purpose: Purpose) {
+        self.requests.push(self.purposes.len(), request);
+        self.purposes.push(purpose);
+    }
+
     fn queue_reads(&mut self, turn: &Turn<'_>) {
-        self.reading.clear();
-        self.deleting.clear();
-        while self.reading.len() < limits::ARCHIVE_REQUESTS
+        self.purposes.clear();
+        while self.purposes.len() < limits::ARCHIVE_REQUESTS
             && let Some((key, ids)) = self.notices.pop_first()
         {
             if Planted::ArchiveCollectedUnread.is_armed(turn.planted) {
@@ -154,8 +165,7 @@ impl Collection {
             } else if is_responsible(turn, key.class, key.partition) {
                 let (bucket, options) = (key.bucket.clone(), RequestOptions::new(OperationId(0)));
                 let get = GetVersions { bucket, key: key.key.clone(), revision: None, options };
-                self.requests.push(self.reading.len(), Request::GetVersions(get));
-                self.reading.push((key, ids));
+                self.queue(Request::GetVersions(get), Purpose::Read(key, ids));
             }
         }
     }
@@ -170,17 +180,16 @@ impl Collection {
         ids.retain(|id| !versions.iter().any(|version| id.may_belong_to(version)));
         for archive_key in ids.into_iter().filter_map(|id| id.key(&key.key)) {
             let (bucket, options) = (key.bucket.archive(), self.write_options(turn));
-            let index = limits::ARCHIVE_REQUESTS + self.deleting.len();
-            self.deleting.push((bucket.clone(), archive_key.clone()));
+            let purpose = Purpose::Delete(bucket.clone(), archive_key.clone());
             let delete = Delete { bucket, key: archive_key, replaces: Replaces::Latest, options };
-            self.requests.push(index, Request::Delete(delete));
+            self.queue(Request::Delete(delete), purpose);
         }
     }
 
     /// A record that is corrupt on all owners cannot be deleted. A put repairs it, and tombstone GC removes the expired value.
-    fn queue_overwrite(&mut self, turn: &Turn<'_>, (bucket, key): (BucketName, Key)) {
+    fn queue_overwrite(&mut self, turn: &Turn<'_>, bucket: BucketName, key: Key) {
         let put = Put::new(bucket, key, Bytes::new(), Replaces::Latest, self.write_options(turn));
-        self.requests.push(0, Request::Put(Put { ttl_ms: Some(1), ..put }));
+        self.queue(Request::Put(Put { ttl_ms: Some(1), ..put }), Purpose::Overwrite);
     }
 
     fn write_options(&mut self, turn: &Turn<'_>) -> RequestOptions {
@@ -192,20 +201,14 @@ impl Collection {
     fn scan(&self, turn: &mut Turn<'_>) {
         let (bucket, class) = self.unswept.last().expect("a bucket is left");
         let partitions = turn.view.layout().partitions().partitions();
-        let range = ScanRange {
-            space: Space::Owned,
-            class: *class,
-            partitions: partitions.filter(|it| is_responsible(turn, *class, *it)).collect(),
-            bucket: bucket.archive(),
-            prefix: Bytes::new(),
-            after: self.after.clone(),
-            limit: turn.shrink.size(limits::BUCKET_WALK_KEYS) as u32,
-            wanted: Wanted::Keys,
-            unexpired_only: false,
-            delimiter: Bytes::new(),
-            digests: false,
-            live_only: true,
-        };
+        let mut range = ScanRange::of_bucket(
+            *class,
+            partitions.filter(|it| is_responsible(turn, *class, *it)).collect(),
+            bucket.archive(),
+            self.after.clone(),
+            turn.shrink.size(limits::BUCKET_WALK_KEYS) as u32,
+        );
+        range.live_only = true;
         turn.store(StoreRequest::Scan { token: turn.token, range });
     }
 
@@ -244,12 +247,14 @@ impl Machine for Collection {
 
     fn on_response(&mut self, turn: &mut Turn<'_>, index: usize, response: Response) -> Progress {
         self.requests.note_response();
-        match (response, index.checked_sub(limits::ARCHIVE_REQUESTS)) {
-            (Response::Versions(done), _) => {
-                self.queue_deletes(turn, self.reading[index].clone(), &done.versions);
+        match (self.purposes[index].clone(), response) {
+            (Purpose::Read(key, ids), Response::Versions(done)) => {
+                self.queue_deletes(turn, (key, ids), &done.versions);
             }
-            (Response::Error { error }, Some(index)) if is_of_corruption(&error) => {
-                self.queue_overwrite(turn, self.deleting[index].clone());
+            (Purpose::Delete(bucket, key), Response::Error { error })
+                if is_of_corruption(&error) =>
+            {
+                self.queue_overwrite(turn, bucket, key);
             }
             _ => {}
         }

@@ -3,6 +3,8 @@
 //! The state of a key has all its versions, whose bytes could take a gigabyte. So it shows the larger old values as large ones, which a copy
 //! reads only if it lacks them. A lost version is shown in the same way, and does not keep the others from being copied.
 
+use std::collections::BTreeMap;
+
 use kvorum_protocol::codec::decode;
 use kvorum_protocol::message::{
     GetRange, GetState, GetValue, KeyState, LimitKind, Request, RequestError, Response,
@@ -28,18 +30,20 @@ pub(crate) struct Load {
     response: Response,
     /// Sorted by dot.
     versions: Vec<ArchivedVersion>,
+    /// The position of each value in the answer.
+    positions: BTreeMap<Dot, usize>,
     reads: RequestQueue,
     deadline_ns: u64,
 }
 
-/// The values in the answer to a read.
-fn values_in(response: &mut Response) -> Vec<&mut GetValue> {
+/// The value at a position in the answer to a read.
+fn value_at(response: &mut Response, position: usize) -> Option<&mut GetValue> {
     match response {
-        Response::InSession { response, .. } => values_in(response),
-        Response::Get(done) | Response::Stored(done) => done.values.iter_mut().collect(),
-        Response::Versions(done) => done.versions.iter_mut().map(|it| &mut it.value).collect(),
-        Response::State(state) => state.versions.iter_mut().map(|it| &mut it.value).collect(),
-        _ => Vec::new(),
+        Response::InSession { response, .. } => value_at(response, position),
+        Response::Get(done) | Response::Stored(done) => done.values.get_mut(position),
+        Response::Versions(done) => done.versions.get_mut(position).map(|it| &mut it.value),
+        Response::State(state) => state.versions.get_mut(position).map(|it| &mut it.value),
+        _ => None,
     }
 }
 
@@ -47,34 +51,36 @@ impl Load {
     pub(crate) fn new(
         request: Request,
         set: &VersionSet,
-        response: Response,
+        mut response: Response,
         deadline_ns: u64,
     ) -> Load {
+        let dot_at = |position| Some((value_at(&mut response, position)?.dot, position));
+        let positions = (0..).map_while(dot_at).collect();
         let versions = set.versions().iter().filter_map(|entry @ (dot, version)| {
             let contents = **version.archived.as_ref()?;
             Some(ArchivedVersion { dot: *dot, id: ArchiveId::of(entry), contents })
         });
         let (versions, reads) = (versions.collect(), RequestQueue::of_reads());
-        Load { request, response, versions, reads, deadline_ns }
+        Load { request, response, versions, positions, reads, deadline_ns }
     }
 
     /// The indexes of the versions whose contents the request asks for.
     fn wanted(&mut self) -> Result<Vec<usize>, RequestError> {
         let versions = &self.versions;
-        let index_of = |value: &GetValue| index_of(versions, value);
+        let index_of = |dot: Dot| index_of(versions, dot);
         Ok(match (self.request.bare(), &mut self.response) {
             (Request::GetState(get), Response::State(state)) => plan_state(get, state, versions)?,
             (Request::GetVersions(get), Response::Versions(done)) => {
                 let newest = done.versions.first().map(|it| it.revision());
                 let revision = if get.revision == Some(0) { newest } else { get.revision };
                 let named = done.versions.iter().find(|it| Some(it.revision()) == revision);
-                named.and_then(|it| index_of(&it.value)).into_iter().collect()
+                named.and_then(|it| index_of(it.value.dot)).into_iter().collect()
             }
             // Fragment GC reads the one manifest that it needs afterwards.
             (Request::GetStored(get), _) if get.about_only => Vec::new(),
-            (request, response) => {
+            (request, _) => {
                 let about_only = matches!(request, Request::Get(get) if get.about_only);
-                let archived = values_in(response).into_iter().filter_map(|it| index_of(it));
+                let archived = self.positions.keys().filter_map(|dot| index_of(*dot));
                 archived
                     .filter(|it| !about_only || versions[*it].contents.large.is_some())
                     .collect()
@@ -99,7 +105,7 @@ impl Load {
     fn fill(&mut self, version: ArchivedVersion, read: Response) -> Result<(), RequestError> {
         let about_only = matches!(self.request.bare(), Request::Get(get) if get.about_only);
         let is_copied = matches!(self.request, Request::GetState(GetState { stored: true, .. }));
-        let value = values_in(&mut self.response).into_iter().find(|it| it.dot == version.dot);
+        let value = value_at(&mut self.response, self.positions[&version.dot]);
         let value = value.expect("the answer has the version");
         match read {
             Response::Range(range) if version.contents.large.is_some() => {
@@ -136,8 +142,8 @@ fn lost_manifest(version: ArchivedVersion) -> Manifest {
     manifest
 }
 
-fn index_of(versions: &[ArchivedVersion], value: &GetValue) -> Option<usize> {
-    versions.binary_search_by_key(&value.dot, |it| it.dot).ok()
+fn index_of(versions: &[ArchivedVersion], dot: Dot) -> Option<usize> {
+    versions.binary_search_by_key(&dot, |it| it.dot).ok()
 }
 
 /// Shows the larger old values of a state as large ones, and returns the indexes of the versions whose contents must be read.
@@ -153,7 +159,7 @@ fn plan_state(
         let value = &mut version.value;
         bytes += value.about.bytes() + value.value.len();
         bytes += value.large.as_ref().map_or(0, |manifest| manifest.record_bytes());
-        let Some(index) = index_of(versions, value) else { continue };
+        let Some(index) = index_of(versions, value.dot) else { continue };
         let ArchivedVersion { id, contents, .. } = versions[index];
         if contents.large.is_some() {
             manifests.push(index);
