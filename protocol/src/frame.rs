@@ -45,6 +45,20 @@ pub fn write_frame(
     Ok(())
 }
 
+/// Completes a frame whose last field is sent from another buffer, so that it is not copied. `frame` was written with an empty byte string
+/// in that field, and gets the header of one with `length` bytes instead.
+///
+/// # Panics
+/// If the frame does not end with an empty byte string.
+pub fn announce_last_field(frame: &mut Vec<u8>, length: usize) {
+    const NO_BYTES: [u8; 2] = [0xc4, 0];
+    assert!(frame.ends_with(&NO_BYTES), "the last field is an empty byte string");
+    frame.truncate(frame.len() - NO_BYTES.len());
+    rmp::encode::write_bin_len(frame, length as u32).expect("writing into memory cannot fail");
+    let frame_length = frame.len() - LENGTH_BYTES + length;
+    frame[..LENGTH_BYTES].copy_from_slice(&(frame_length as u32).to_be_bytes());
+}
+
 /// Splits a byte stream into frames.
 #[derive(Debug)]
 pub struct FrameDecoder {

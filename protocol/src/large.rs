@@ -158,6 +158,20 @@ pub struct Slice {
 }
 
 impl Part {
+    /// Whether a byte range is exactly one piece. The coding must be [valid](Coding::is_valid).
+    pub fn is_piece(&self, offset: u32, length: u32) -> bool {
+        let piece = offset / self.coding.piece_bytes;
+        offset.is_multiple_of(self.coding.piece_bytes)
+            && length == self.coding.piece_length(self.length, piece)
+    }
+
+    /// Whether the piece at `offset` has this hash. `piece_hashes` need not be trusted, because the part's hash covers them.
+    pub fn has_piece(&self, offset: u32, hash: ContentHash, piece_hashes: &[ContentHash]) -> bool {
+        let piece = offset / self.coding.piece_bytes;
+        ContentHash::of_part(piece_hashes) == self.hash
+            && piece_hashes.get(piece as usize) == Some(&hash)
+    }
+
     /// Splits a byte range of the part into per-fragment slices, in order. The coding must be [valid](Coding::is_valid).
     pub fn slices(&self, offset: u32, length: u32) -> impl Iterator<Item = Slice> + use<> {
         let Part { coding, length: part_length, .. } = *self;

@@ -52,8 +52,8 @@ pub use response::{
 };
 pub use upload::{
     BeginUpload, FinishUpload, GetRange, LocatePart, PartHolders, PieceDone, PlacePart, Placed,
-    PutFragment, PutPiece, RangeDone, SealPart, Sealed, TakeParts, UploadRequest, UploadedPart,
-    UploadedParts,
+    PutFragment, PutPiece, RangeDone, SealPart, Sealed, TakeParts, UnverifiedRange, UploadRequest,
+    UploadedPart, UploadedParts,
 };
 pub use versions::{EditVersion, GetVersions, KeyVersion, KeyVersions, ListVersions, VersionPage};
 pub use watch::{

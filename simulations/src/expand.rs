@@ -104,6 +104,7 @@ pub fn expand(seed: u64) -> Plan {
         versioning: false,
         old_versions: false,
         placements: false,
+        unverified_reads: false,
         format: PLAN_FORMAT,
         seed,
         planted: None,
@@ -152,6 +153,8 @@ fn with_background_work(mut plan: Plan) -> Plan {
     let stream_after_records = Stream::new(seed, Purpose::Topology, 302).pick(&[0, 1]);
     (plan.watcher, plan.stream_after_records) = (watcher(seed), stream_after_records);
     plan.placements = plan.large.is_some() && large::has_placements(seed);
+    // Earlier releases have neither.
+    plan.unverified_reads = plan.placements;
     upkeep::add(&mut plan);
     Plan { catalog: catalog::plan(seed), ..plan }
 }

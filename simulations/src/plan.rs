@@ -55,6 +55,9 @@ pub struct Plan {
     /// With large values: whether holders record and compare placements. If not, they visit every value in every round.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub placements: bool,
+    /// With large values: whether a client that reads whole pieces through a node verifies them in place of their holders.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub unverified_reads: bool,
     /// The size of the cluster.
     pub topology: Topology,
     /// The number of spares: the last nodes, which start outside the layout. They serve clients, but store nothing until they join.

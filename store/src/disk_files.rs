@@ -5,7 +5,9 @@ use std::io;
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
+use rustix::buffer::spare_capacity;
 use rustix::fs::statvfs;
+use rustix::io::Errno;
 
 use crate::files::{File, FileError, FileErrorKind, FileOperation, Files};
 
@@ -166,6 +168,22 @@ impl File for DiskFile {
             }
         }
         Ok(filled)
+    }
+
+    /// Does not fill the memory with zeros first.
+    fn read_to_vec(&self, offset: u64, length: usize) -> Result<Vec<u8>, FileError> {
+        let mut bytes = Vec::with_capacity(length);
+        while bytes.len() < length {
+            let place = offset + bytes.len() as u64;
+            match rustix::io::pread(&self.file, spare_capacity(&mut bytes), place) {
+                Ok(0) => break,
+                Ok(_) | Err(Errno::INTR) => {}
+                Err(error) => return Err(FileError::from_io(FileOperation::Read, &error.into())),
+            }
+        }
+        // The capacity may exceed the one that was asked for.
+        bytes.truncate(length);
+        Ok(bytes)
     }
 
     #[cfg(target_os = "linux")]

@@ -206,6 +206,17 @@ pub trait File: Send + Sync + 'static {
     /// The I/O error.
     fn read_at(&self, offset: u64, buffer: &mut [u8]) -> Result<usize, FileError>;
 
+    /// Reads `length` bytes from `offset` into new memory, or fewer at the end of the file.
+    ///
+    /// # Errors
+    /// The I/O error.
+    fn read_to_vec(&self, offset: u64, length: usize) -> Result<Vec<u8>, FileError> {
+        let mut bytes = vec![0; length];
+        let read = self.read_at(offset, &mut bytes)?;
+        bytes.truncate(read);
+        Ok(bytes)
+    }
+
     /// Fills `buffer` from `offset` only if the whole range is in the page cache. Returns whether it did.
     fn read_at_once(&self, offset: u64, buffer: &mut [u8]) -> bool {
         let _ = (offset, buffer);

@@ -38,6 +38,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use kvorum_protocol::limits::PIECE_BYTES;
+use kvorum_protocol::message::UnverifiedRange;
 use kvorum_protocol::{Actor, Coding, ContentHash, PartId, RecordKey, wire_struct};
 use kvorum_ring::{KeyHash, PartitionId};
 
@@ -162,6 +163,8 @@ pub enum FragmentJob {
         offset: u32,
         /// The range must end at a cell boundary or at the end of the piece's fragment.
         length: u32,
+        /// The reader verifies the bytes against the piece's hash, so their checksums are not checked.
+        unverified: bool,
     },
     /// Read the fragment of one piece, with the metadata that another worker needs to write it.
     Export {
@@ -206,6 +209,8 @@ pub enum FragmentDone {
     Sealed(SealedFragment),
     /// The bytes, with verified checksums.
     Read(Bytes),
+    /// The bytes as the disk has returned them.
+    ReadUnverified(UnverifiedRange),
     /// The verified fragment of a piece, with the fields of [`FragmentJob::Write`].
     Exported {
         /// The fragment's identity and coding.

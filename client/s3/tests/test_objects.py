@@ -282,6 +282,20 @@ def test_a_lost_part_is_named_and_can_be_uploaded_again():
         assert s3.get_object(Bucket="films", Key="film")["Body"].read() == bodies[3] + bodies[7]
 
 
+def test_a_get_never_sends_the_bytes_of_a_corrupt_fragment_and_has_it_rebuilt():
+    with Site() as site:
+        s3 = client(site.cluster(3).gateway()["endpoint"], site.key)
+        s3.create_bucket(Bucket="films")
+        body = random.randbytes(9 * MIB)
+        s3.put_object(Bucket="films", Key="film", Body=body)
+        # This is in the first of three pieces, so the part's hash alone would reveal it too late.
+        [file] = site.dir.glob("cluster/*/log/fragments/*-00")
+        intact, place = file.read_bytes(), 100_000
+        file.write_bytes(intact[:place] + bytes([intact[place] ^ 1]) + intact[place + 1 :])
+        assert read(s3, Bucket="films", Key="film") == body
+        until(lambda: [it.read_bytes() for it in site.dir.glob("cluster/*/log/fragments/*-00")] == [intact])
+
+
 def test_a_put_takes_many_small_entries_of_metadata(site, s3, bucket):
     s3.put_object(Bucket=bucket, Key="key", Metadata={f"m{number}": "x" for number in range(200)})
     # Python's HTTP client would refuse an answer with that many headers.

@@ -431,8 +431,10 @@ impl Holder {
             BulkMessage::Seal { name, length } if self.knows(&name) => {
                 Reaction::Disk(FragmentJob::Seal { name, length })
             }
-            BulkMessage::Read { name, piece, offset, length } if self.held.contains(&name) => {
-                Reaction::Disk(FragmentJob::Read { name, piece, offset, length })
+            BulkMessage::Read { name, piece, offset, length, unverified }
+                if self.held.contains(&name) =>
+            {
+                Reaction::Disk(FragmentJob::Read { name, piece, offset, length, unverified })
             }
             BulkMessage::Export { name, piece } if self.held.contains(&name) => {
                 Reaction::Disk(FragmentJob::Export { name, piece })
@@ -601,6 +603,7 @@ impl Holder {
                 BulkMessage::Sealed(fragment)
             }
             FragmentDone::Read(bytes) => BulkMessage::Range { bytes },
+            FragmentDone::ReadUnverified(range) => BulkMessage::UnverifiedRange(range),
             FragmentDone::Exported { head, piece, piece_length, piece_hash, bytes } => {
                 BulkMessage::Exported(FragmentWrite {
                     head,

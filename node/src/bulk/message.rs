@@ -8,9 +8,9 @@ use std::ops::RangeInclusive;
 
 use bytes::Bytes;
 use kvorum_protocol::codec::{DecodeError, Reader, Tagged, Wire, Writer};
-use kvorum_protocol::frame::{FrameError, write_frame};
+use kvorum_protocol::frame::{FrameError, announce_last_field, write_frame};
 use kvorum_protocol::limits::PEER_FRAME_BYTES;
-use kvorum_protocol::message::{OwnerCause, PutFragment};
+use kvorum_protocol::message::{OwnerCause, PutFragment, UnverifiedRange};
 use kvorum_protocol::{
     Actor, Coding, ContentHash, Part, PartId, PartPlace, RecordKey, wire_enum, wire_struct,
 };
@@ -51,9 +51,9 @@ impl BulkFrame {
     /// Fragment bytes are always the last field. The frame is therefore encoded without them, and the lengths are patched.
     pub(crate) fn into_chunks(mut self) -> Result<Vec<Bytes>, FrameError> {
         let content = match &mut self.message {
-            BulkMessage::Write(FragmentWrite { bytes, .. }) | BulkMessage::Range { bytes } => {
-                std::mem::take(bytes)
-            }
+            BulkMessage::Write(FragmentWrite { bytes, .. })
+            | BulkMessage::Range { bytes }
+            | BulkMessage::UnverifiedRange(UnverifiedRange { bytes, .. }) => std::mem::take(bytes),
             _ => Bytes::new(),
         };
         let mut head = Vec::with_capacity(256);
@@ -61,22 +61,10 @@ impl BulkFrame {
         if content.is_empty() {
             return Ok(vec![head.into()]);
         }
-        let is_last = head.ends_with(&NO_BYTES);
-        assert!(is_last, "the bytes of a fragment are the last field");
-        head.truncate(head.len() - NO_BYTES.len());
-        head.push(BYTES_32);
-        head.extend_from_slice(&(content.len() as u32).to_be_bytes());
-        let length = head.len() - size_of::<u32>() + content.len();
-        head[..size_of::<u32>()].copy_from_slice(&(length as u32).to_be_bytes());
+        announce_last_field(&mut head, content.len());
         Ok(vec![head.into(), content])
     }
 }
-
-/// An empty byte string in msgpack.
-const NO_BYTES: [u8; 2] = [0xc4, 0];
-
-/// The msgpack marker `bin 32`.
-const BYTES_32: u8 = 0xc6;
 
 wire_enum! {
     /// A request, reply or notification about fragments.
@@ -100,6 +88,8 @@ wire_enum! {
             offset: u32,
             /// Its length.
             length: u32,
+            /// The reply may be an `UnverifiedRange`.
+            unverified: bool = false,
         },
         /// Which fragments of an upload do you hold?
         4 = Find(upload: UploadName),
@@ -219,6 +209,8 @@ wire_enum! {
             /// The uploads for which the sender has another placement, or none.
             uploads: Vec<UploadName>,
         },
+        /// Reply to a `Read` whose client verifies the bytes.
+        32 = UnverifiedRange(range: UnverifiedRange),
     }
 }
 
@@ -476,7 +468,7 @@ mod tests {
 
     use super::{
         Backlog, BulkFrame, BulkMessage, FragmentWrite, HeldFragment, HeldPart, KeyRange,
-        NamedPlacement, Refusal, UploadName,
+        NamedPlacement, Refusal, UnverifiedRange, UploadName,
     };
     use crate::fuzz::{Target, reads_back};
 
@@ -523,7 +515,7 @@ mod tests {
             BulkMessage::Write(write.clone()),
             BulkMessage::Exported(write),
             BulkMessage::Seal { name, length },
-            BulkMessage::Read { name, piece: 0, offset: 0, length },
+            BulkMessage::Read { name, piece: 0, offset: 0, length, unverified: true },
             BulkMessage::Find(UploadName::of(&name)),
             BulkMessage::Share { from: UploadName::of(&name), upload },
             BulkMessage::Vouch { name, most: 1, unread: true },
@@ -546,6 +538,10 @@ mod tests {
             BulkMessage::Written,
             BulkMessage::Sealed(SealedFragment { head, length, hash }),
             BulkMessage::Range { bytes: "four".into() },
+            BulkMessage::UnverifiedRange(UnverifiedRange {
+                piece_hashes: vec![hash],
+                bytes: "four".into(),
+            }),
             BulkMessage::Found { fragments: vec![HeldFragment { part, index: 1 }] },
             BulkMessage::Described { key: Some(key), parts: vec![held], has_unreadable: true },
             BulkMessage::Refused { reason: Refusal::Full },

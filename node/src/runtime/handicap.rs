@@ -148,6 +148,10 @@ impl<F: File> File for FaultInjected<F> {
         self.0.read_at(offset, buffer)
     }
 
+    fn read_to_vec(&self, offset: u64, length: usize) -> Result<Vec<u8>, FileError> {
+        self.0.read_to_vec(offset, length)
+    }
+
     fn read_at_once(&self, offset: u64, buffer: &mut [u8]) -> bool {
         self.0.read_at_once(offset, buffer)
     }

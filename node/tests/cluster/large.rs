@@ -65,7 +65,8 @@ fn read(
     length: u32,
 ) -> Result<Bytes, RequestError> {
     let (bucket, key, options) = ("default".parse().unwrap(), key(), options());
-    let range = GetRange { bucket, key, upload, part: *part, offset, length, options };
+    let range =
+        GetRange { bucket, key, upload, part: *part, offset, length, options, unverified: false };
     match client.ask(&Request::GetRange(range)) {
         Response::Range(range) => Ok(range.bytes),
         Response::Error { error } => Err(error),

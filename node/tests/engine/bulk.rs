@@ -344,7 +344,16 @@ impl Nodes {
     ) -> Result<Bytes, RequestError> {
         let (bucket, key, options) = (bucket(), key("k"), request_options());
         let part = *part;
-        let range = GetRange { bucket, key, upload: UPLOAD, part, offset, length, options };
+        let range = GetRange {
+            bucket,
+            key,
+            upload: UPLOAD,
+            part,
+            offset,
+            length,
+            options,
+            unverified: false,
+        };
         match self.ask(node, Request::GetRange(range))? {
             Response::Range(range) => Ok(range.bytes),
             other => panic!("{other:?}"),
@@ -779,7 +788,16 @@ fn a_resumed_upload_shares_the_parts_of_the_interrupted_one() {
     assert_eq!(nodes.spread(&part), [2; 6], "under both names");
     let range = |upload| {
         let (bucket, key, options) = (self::bucket(), self::key("k"), request_options());
-        Request::GetRange(GetRange { bucket, key, upload, part, offset: 0, length: 9, options })
+        Request::GetRange(GetRange {
+            bucket,
+            key,
+            upload,
+            part,
+            offset: 0,
+            length: 9,
+            options,
+            unverified: false,
+        })
     };
     for upload in [UPLOAD, upload] {
         let read = nodes.ask(1, range(upload));

@@ -8,7 +8,9 @@ use super::cluster::{HintsDone, RepairDone, StatusDone, TasksDone, TombstonesDon
 use super::error::RequestError;
 use super::redundancy::AtRiskPage;
 use super::request::{Bucket, Nothing};
-use super::upload::{PartHolders, PieceDone, Placed, RangeDone, Sealed, UploadedParts};
+use super::upload::{
+    PartHolders, PieceDone, Placed, RangeDone, Sealed, UnverifiedRange, UploadedParts,
+};
 use super::versions::{KeyVersions, VersionPage};
 use super::watch::{BatchStateDone, DigestPage, KeyState, RecentPage};
 use super::why::WhyDone;
@@ -370,6 +372,8 @@ crate::wire_enum! {
         89 = BatchState(done: BatchStateDone),
         /// Keys that have changed on a node.
         90 = Recent(page: RecentPage),
+        /// A range of a large value, which the client has offered to verify.
+        91 = UnverifiedRange(range: UnverifiedRange),
     }
 }
 

@@ -210,6 +210,8 @@ crate::wire_struct! {
         pub length: u32,
         /// The quorum, deadline and retry options.
         pub options: RequestOptions,
+        /// The client verifies the whole piece itself, so the node may answer with an [`UnverifiedRange`].
+        pub unverified: bool = false,
     }
 }
 
@@ -282,6 +284,16 @@ crate::wire_struct! {
 crate::wire_struct! {
     /// A range of a large value.
     pub struct RangeDone {
+        /// As many bytes as were asked for.
+        pub bytes: Bytes,
+    }
+}
+
+crate::wire_struct! {
+    /// A range whose holders have not checked its checksums. Use it only if [`Part::has_piece`] accepts the piece.
+    pub struct UnverifiedRange {
+        /// The hashes of all pieces of the part.
+        pub piece_hashes: Vec<ContentHash>,
         /// As many bytes as were asked for.
         pub bytes: Bytes,
     }

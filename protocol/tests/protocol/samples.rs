@@ -24,9 +24,9 @@ use kvorum_protocol::message::{
     RepairDone, RepairHolding, RepairTarget, RepairedOwner, RepairedValue, Request, RequestError,
     RequestOptions, Response, RevocationLists, SealPart, Sealed, StatusDone, TakeParts,
     TargetHints, Task, TaskKind, TaskState, TaskStatus, TasksAsk, TasksDone, TokenCreate,
-    TokenRevoke, TokenTerms, Tokens, TombstonesDone, TopologyDone, TopologyNode, Update,
-    UpdateDone, UploadRequest, UploadedPart, UploadedParts, Uploads, ValueAtRisk, ValueCount,
-    WaitingTombstones, Welcome, Why,
+    TokenRevoke, TokenTerms, Tokens, TombstonesDone, TopologyDone, TopologyNode, UnverifiedRange,
+    Update, UpdateDone, UploadRequest, UploadedPart, UploadedParts, Uploads, ValueAtRisk,
+    ValueCount, WaitingTombstones, Welcome, Why,
 };
 use kvorum_protocol::{
     About, AccessToken, Actor, BucketName, Change, Clock, Coding, ContentHash, Context,
@@ -387,6 +387,20 @@ fn part() -> Part {
     Part { id: PartId(0x5555), partition: PartitionId(4_095), coding: coding(), length: 5, hash }
 }
 
+fn range((bucket, key, options): (BucketName, Key, RequestOptions)) -> GetRange {
+    let (offset, length) = (1, 3);
+    GetRange {
+        bucket,
+        key,
+        upload: UPLOAD,
+        part: part(),
+        offset,
+        length,
+        options,
+        unverified: true,
+    }
+}
+
 /// One request of each kind for large values.
 fn of_uploads() -> Vec<Request> {
     let (bucket, key, options) = (bucket(), key("greeting"), options());
@@ -423,15 +437,6 @@ fn of_uploads() -> Vec<Request> {
         expires_at_ms: None,
         ttl_ms: Some(60_000),
         about: About::default(),
-    };
-    let range = |(bucket, key, options)| GetRange {
-        bucket,
-        key,
-        upload: UPLOAD,
-        part: part(),
-        offset: 1,
-        length: 3,
-        options,
     };
     let take =
         |(bucket, key, options)| TakeParts { bucket, key, upload: UPLOAD, from: Actor(7), options };
@@ -477,6 +482,10 @@ fn answers_of_uploads() -> Vec<Response> {
         Response::Sealed(Sealed { part: part() }),
         Response::UploadedParts(UploadedParts { parts }),
         Response::Range(RangeDone { bytes: Bytes::from_static(b"ell") }),
+        Response::UnverifiedRange(UnverifiedRange {
+            piece_hashes: vec![ContentHash::of_piece(b"hello")],
+            bytes: Bytes::from_static(b"ell"),
+        }),
         Response::Uploads(uploads),
         Response::Get(large),
         Response::AtRisk(AtRiskPage {

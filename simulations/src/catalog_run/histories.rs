@@ -328,8 +328,16 @@ impl CatalogRun<'_> {
         if self.ending.is_healed() || stream.below(4) == 0 {
             let (bucket, options) = (bucket_name(HISTORY_BUCKET), self.new_options().1);
             let (upload, length) = (value.dot.actor, part.length);
-            let range =
-                GetRange { bucket, key: key_name(key), upload, part, offset: 0, length, options };
+            let range = GetRange {
+                bucket,
+                key: key_name(key),
+                upload,
+                part,
+                offset: 0,
+                length,
+                options,
+                unverified: false,
+            };
             let asked = Asked::History(HistoryRequest::Range { key, write, hash: part.hash });
             let delay_us = if self.ending.is_healed() { 1 } else { stream.below(RANGE_DELAY_US) };
             let request = Box::new(Request::GetRange(range));

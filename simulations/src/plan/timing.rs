@@ -64,6 +64,7 @@ impl Plan {
             versioning: false,
             old_versions: false,
             placements: true,
+            unverified_reads: true,
             format: PLAN_FORMAT,
             seed,
             planted: None,

@@ -137,9 +137,6 @@ impl<F: File> Checked<F> {
 
     /// Reads `length` bytes at offset `place`, or fewer at the end of the file.
     pub(super) fn read(&self, place: u64, length: usize) -> Result<Bytes, FileError> {
-        let mut bytes = vec![0; length];
-        let read = self.file.read_at(place, &mut bytes)?;
-        bytes.truncate(read);
-        Ok(bytes.into())
+        self.file.read_to_vec(place, length).map(Bytes::from)
     }
 }

@@ -1,4 +1,4 @@
-//! Reads a sealed fragment, verifying the checksums of all returned bytes.
+//! Reads a sealed fragment, and verifies its checksums.
 
 use bytes::Bytes;
 use kvorum_protocol::ContentHash;
@@ -16,7 +16,7 @@ use crate::files::{File, Files};
 pub(super) struct Sealed<F: Files> {
     file: Checked<F::File>,
     pub(super) fragment: SealedFragment,
-    pieces: Vec<ContentHash>,
+    pub(super) pieces: Vec<ContentHash>,
 }
 
 impl<F: Files> Sealed<F> {
@@ -48,7 +48,7 @@ impl<F: Files> Sealed<F> {
     }
 
     /// Reads a range of the fragment of one piece, whole cells only.
-    pub(super) fn read(
+    pub(super) fn read_unverified(
         &self,
         piece: u32,
         offset: u32,
@@ -60,15 +60,25 @@ impl<F: Files> Sealed<F> {
         if !is_cut(offset) || !end.is_some_and(is_cut) {
             return Err(FragmentError::Mismatch);
         }
+        let place = piece_place(&self.fragment.head.coding, piece) + u64::from(offset);
+        let bytes = self.file.read(place, length as usize)?;
+        if bytes.len() == length as usize { Ok(bytes) } else { Err(FragmentError::Damaged) }
+    }
+
+    /// The same, and verifies the checksums of the cells.
+    pub(super) fn read(
+        &self,
+        piece: u32,
+        offset: u32,
+        length: u32,
+    ) -> Result<Bytes, FragmentError> {
+        let bytes = self.read_unverified(piece, offset, length)?;
         let coding = &self.fragment.head.coding;
         let head = self.file.read_piece_head(coding, piece)?;
         let PieceHead { cells, .. } = head.ok_or(FragmentError::Damaged)?;
-        let place = piece_place(coding, piece) + u64::from(offset);
-        let bytes = self.file.read(place, length as usize)?;
-        let found = self.file.checksums(place, &bytes);
+        let found = self.file.checksums(piece_place(coding, piece) + u64::from(offset), &bytes);
         let first = (offset as usize).div_ceil(CELL_BYTES);
-        let is_sound = bytes.len() == length as usize
-            && cells.get(first..).is_some_and(|cells| cells.starts_with(&found));
+        let is_sound = cells.get(first..).is_some_and(|cells| cells.starts_with(&found));
         is_sound.then_some(bytes).ok_or(FragmentError::Damaged)
     }
 

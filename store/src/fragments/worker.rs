@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use kvorum_protocol::message::UnverifiedRange;
 use kvorum_protocol::{Actor, Coding};
 
 use super::format::is_storable;
@@ -59,9 +60,16 @@ impl<F: Files> FragmentWorker<F> {
             FragmentJob::Seal { name, length } => {
                 self.seal(&name, length).map(FragmentDone::Sealed)
             }
-            FragmentJob::Read { name, piece, offset, length } => {
+            FragmentJob::Read { name, piece, offset, length, unverified: false } => {
                 let read = |sealed: Sealed<F>| sealed.read(piece, offset, length);
                 self.of_sealed(&name, read).map(FragmentDone::Read)
+            }
+            FragmentJob::Read { name, piece, offset, length, unverified: true } => {
+                let read = |sealed: Sealed<F>| {
+                    let bytes = sealed.read_unverified(piece, offset, length)?;
+                    Ok(UnverifiedRange { piece_hashes: sealed.pieces, bytes })
+                };
+                self.of_sealed(&name, read).map(FragmentDone::ReadUnverified)
             }
             FragmentJob::Export { name, piece } => {
                 self.of_sealed(&name, |sealed| sealed.export(piece))

@@ -80,7 +80,13 @@ fn a_range_of_whole_cells_is_read_alone_and_no_other() {
     holder.store(&part).unwrap();
     let (cell, whole) = (CELL_BYTES as u32, part.fragment(0));
     let mut read = |piece, offset, length| {
-        holder.run(FragmentJob::Read { name: part.name(), piece, offset, length })
+        holder.run(FragmentJob::Read {
+            name: part.name(),
+            piece,
+            offset,
+            length,
+            unverified: false,
+        })
     };
     let end = whole.len() as u32;
     for (from, to) in [(0, cell), (cell, 2 * cell), (cell, end), (2 * cell, end), (0, end)] {

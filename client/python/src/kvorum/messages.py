@@ -682,6 +682,7 @@ class GetRange:
     offset: int
     length: int
     options: Options
+    unverified: bool = False
 
 
 @dataclass(frozen=True)
@@ -1693,6 +1694,14 @@ class RangeDone:
 
 
 @dataclass(frozen=True)
+class UnverifiedRange:
+    """The same, with the hashes against which the client has offered to verify them."""
+
+    piece_hashes: tuple[bytes, ...]
+    content: bytes
+
+
+@dataclass(frozen=True)
 class OpenUpload(Generic[Data]):
     """An unfinished upload."""
 
@@ -1860,6 +1869,7 @@ RESPONSE = Choice(
         88: KeyState,
         89: BatchStateDone,
         90: RecentPage,
+        91: UnverifiedRange,
     }
 )
 
@@ -1882,7 +1892,7 @@ Response = (
     DataResponse | Failed | Done | SessionDone | TopologyDone | StatusDone | Diagnosis | TasksDone | RepairDone | HintsDone
     | TombstonesDone | WhyDone | ConflictsDone | Buckets | Tokens | StoredDone | Placed | PieceDone | Sealed | UploadedParts
     | RangeDone | UploadsDone | PartHolders | ClusterDone | AtRiskPage | RevocationLists | KeyVersions | VersionPage
-    | DigestPage | KeyState | BatchStateDone | RecentPage
+    | DigestPage | KeyState | BatchStateDone | RecentPage | UnverifiedRange
 )  # fmt: skip
 
 

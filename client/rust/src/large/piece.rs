@@ -34,6 +34,8 @@ pub(super) struct Fetched {
     /// Its bytes, in order.
     pub(super) slices: Vec<Bytes>,
     pub(super) hash: ContentHash,
+    /// The hashes of the part's pieces, if a holder has not verified its bytes.
+    piece_hashes: Option<Vec<ContentHash>>,
 }
 
 impl Route {
@@ -93,23 +95,45 @@ impl Route {
         same(&reply, reply.hash == hash).map(|()| hash)
     }
 
-    /// Reads a range, which must be within one piece.
+    /// Reads a range, which must be within one piece. A whole piece is verified here, so that its holders need not hash it too.
     pub(super) async fn fetch(&self, range: GetRange) -> Result<Reply<Fetched>, OperationError> {
+        let GetRange { part, offset, length, .. } = range;
+        if part.coding.is_valid() && part.is_piece(offset, length) {
+            let reply = self.read(GetRange { unverified: true, ..range.clone() }).await?;
+            let is_intact = match &reply.piece_hashes {
+                Some(piece_hashes) => part.has_piece(offset, reply.hash, piece_hashes),
+                None => true,
+            };
+            if is_intact {
+                return Ok(reply);
+            }
+            // The holder will now find its corrupt fragment, and decode the bytes from others.
+            tracing::debug!("a piece is corrupt; reading it again");
+        }
+        self.read(range).await
+    }
+
+    async fn read(&self, range: GetRange) -> Result<Reply<Fetched>, OperationError> {
         let holders = self.holders.get_or_init(|| self.locate(&range)).await;
         let ranges = by_holder(&range, holders).unwrap_or_else(|| vec![(None, range)]);
         let requests = ranges.iter().map(|(holder, range)| {
-            let ready = self.ready(Request::GetRange(range.clone()), only!(Response::Range));
-            ready.bulk().at(*holder)
+            self.ready(Request::GetRange(range.clone()), accept_range).bulk().at(*holder)
         });
         let replies = all(requests.collect()).await?;
-        for (reply, (_, range)) in replies.iter().zip(&ranges) {
-            same(reply, reply.bytes.len() == range.length as usize)?;
-        }
         let Reply { node, attempts, operation, .. } = replies[0];
-        let slices: Vec<Bytes> = replies.into_iter().map(|reply| reply.answer.bytes).collect();
+        let mut slices = Vec::new();
+        let mut piece_hashes = None;
+        for (reply, (_, range)) in replies.into_iter().zip(&ranges) {
+            let (bytes, hashes) = &reply.answer;
+            let is_as_asked = range.unverified || hashes.is_none();
+            same(&reply, is_as_asked && bytes.len() == range.length as usize)?;
+            let (bytes, hashes) = reply.answer;
+            slices.push(bytes);
+            piece_hashes = piece_hashes.or(hashes);
+        }
         let answer = compute(move || {
             let hash = ContentHash::of_slices(slices.iter().map(|slice| &slice[..]));
-            Fetched { slices, hash }
+            Fetched { slices, hash, piece_hashes }
         });
         Ok(Reply { answer: answer.await, node, attempts, operation })
     }
@@ -123,6 +147,15 @@ impl Route {
         let request = Request::LocatePart(LocatePart { bucket, key, upload, part, options });
         let told = self.ready(request, only!(Response::PartHolders)).send().await;
         told.map(|told| told.answer.holders).unwrap_or_default()
+    }
+}
+
+/// The bytes of a range, and the hashes of the part's pieces if they are unverified.
+fn accept_range(response: Response) -> Option<(Bytes, Option<Vec<ContentHash>>)> {
+    match response {
+        Response::Range(range) => Some((range.bytes, None)),
+        Response::UnverifiedRange(range) => Some((range.bytes, Some(range.piece_hashes))),
+        _ => None,
     }
 }
 

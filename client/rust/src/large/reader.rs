@@ -326,6 +326,7 @@ impl Reader {
             offset,
             length,
             options: route.settings().options,
+            unverified: false,
         };
         tokio::spawn(async move { route.fetch(range).await })
     }

@@ -74,7 +74,8 @@ impl Reconstruct {
         let length = coding.piece_length(length, piece);
         let options = RequestOptions::new(OperationId(0));
         let upload = self.upload;
-        let range = GetRange { bucket, key, upload, part, offset, length, options };
+        let range =
+            GetRange { bucket, key, upload, part, offset, length, options, unverified: false };
         turn.request = Some(Request::GetRange(range));
     }
 

@@ -18,8 +18,9 @@ use kvorum_protocol::large::Slice;
 use kvorum_protocol::limits::CELL_BYTES;
 use kvorum_protocol::message::{
     GetRange, OwnerCause, OwnerFailure, RangeDone, RequestError, RequestOptions, Response,
+    UnverifiedRange,
 };
-use kvorum_protocol::{Coding, Part};
+use kvorum_protocol::{Coding, ContentHash, Part};
 use kvorum_ring::{KeyHash, NodeId};
 use kvorum_store::FragmentName;
 
@@ -95,6 +96,8 @@ pub(crate) struct ReadRange {
     refused: Vec<(NodeId, Refusal)>,
     /// Fragments that their holders failed to read since the last survey.
     unreadable: BTreeSet<(u8, NodeId)>,
+    /// The hashes of the part's pieces, once a holder has left the verification to the client.
+    piece_hashes: Option<Vec<ContentHash>>,
 }
 
 impl ReadRange {
@@ -116,6 +119,7 @@ impl ReadRange {
             findings: [None, None],
             refused: Vec::new(),
             unreadable: BTreeSet::new(),
+            piece_hashes: None,
         }
     }
 
@@ -218,7 +222,13 @@ impl ReadRange {
             let Cells { piece, from, to } = cells;
             let (key, part) = (self.hash, self.range.part.id);
             let name = FragmentName { key, upload: self.range.upload, part, index };
-            let question = BulkMessage::Read { name, piece, offset: from, length: to - from };
+            let question = BulkMessage::Read {
+                name,
+                piece,
+                offset: from,
+                length: to - from,
+                unverified: self.range.unverified,
+            };
             let number = self.ask(turn, node, question);
             self.asked.insert(number, (cells, index));
         }
@@ -249,7 +259,12 @@ impl ReadRange {
             [only] => only.clone(),
             several => several.concat().into(),
         };
-        turn.answer(Response::Range(RangeDone { bytes }))
+        turn.answer(match self.piece_hashes.take() {
+            Some(piece_hashes) => {
+                Response::UnverifiedRange(UnverifiedRange { piece_hashes, bytes })
+            }
+            None => Response::Range(RangeDone { bytes }),
+        })
     }
 
     /// Handles a shortage of fragments: bypasses the cache first, then checks whether the value is still live.
@@ -401,6 +416,13 @@ impl Task for ReadRange {
         answer: BulkMessage,
     ) -> Progress {
         let asked = self.asked.remove(&number);
+        let answer = match answer {
+            BulkMessage::UnverifiedRange(UnverifiedRange { piece_hashes, bytes }) => {
+                self.piece_hashes = Some(piece_hashes);
+                BulkMessage::Range { bytes }
+            }
+            answer => answer,
+        };
         match (&mut self.phase, answer, asked) {
             (Phase::Finding(places), BulkMessage::Found { fragments }, _) => {
                 for held in fragments {

@@ -20,11 +20,14 @@ use bytes::{Buf, Bytes, BytesMut};
 use kvorum_protocol::Request;
 use kvorum_protocol::codec::DecodeError;
 use kvorum_protocol::frame::{
-    BadMessage, FrameDecoder, FrameError, read_message, read_request_id, write_message,
+    BadMessage, FrameDecoder, FrameError, announce_last_field, read_message, read_request_id,
+    write_message,
 };
 use kvorum_protocol::limits::{CLIENT_FRAME_BYTES, HELLO_BYTES};
 use kvorum_protocol::message::hello::{Features, Greeting, PROTOCOL_VERSION, Welcome, negotiate};
-use kvorum_protocol::message::{AccessRefusal, ArgumentKind, LimitKind, RequestError, Response};
+use kvorum_protocol::message::{
+    AccessRefusal, ArgumentKind, LimitKind, RangeDone, RequestError, Response, UnverifiedRange,
+};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::task::{spawn_local, yield_now};
 use tokio::time::{Instant, timeout, timeout_at};
@@ -283,16 +286,20 @@ async fn write<W: AsyncWrite + Unpin>(mut writer: W, outgoing: Rc<Outgoing>, acc
     {
         let _owed = account.take_owed();
         let writing = async {
-            for (turn, bytes) in batch.chunks(limits::BYTES_PER_TURN).enumerate() {
-                if turn > 0 {
+            let mut in_a_row = 0;
+            for bytes in batch.iter().flat_map(|chunk| chunk.chunks(limits::BYTES_PER_TURN)) {
+                if in_a_row >= limits::BYTES_PER_TURN {
+                    in_a_row = 0;
                     yield_now().await;
                 }
+                in_a_row += bytes.len();
                 writer.write_all(bytes).await?;
             }
             writer.flush().await
         };
         written = timeout(limits::READ_WITHIN, writing).await.unwrap_or_else(|_| {
-            tracing::info!(unread = batch.len(), "closing a client that does not read");
+            let unread: usize = batch.iter().map(Bytes::len).sum();
+            tracing::info!(unread, "closing a client that does not read");
             Err(io::ErrorKind::TimedOut.into())
         });
     }
@@ -316,14 +323,23 @@ pub(crate) fn push_answer(
     let write = |out: &mut Vec<u8>, answer: &Response| {
         write_message(out, CLIENT_FRAME_BYTES, request_id, answer)
     };
+    let pending = outgoing.pending();
+    let has_room = pending < limits::UNREAD_BYTES_PER_CLIENT;
+    if let Some((head, bytes)) = split_range(request_id, answer)
+        && has_room
+        && account.may_owe(pending + head.len() + bytes.len())
+    {
+        outgoing.push_shared(&head, bytes);
+        return;
+    }
     let pushed = outgoing.push(|out| {
         let before = out.len();
         let written = if !tells(answer) {
             write(out, answer)
-        } else if before >= limits::UNREAD_BYTES_PER_CLIENT {
+        } else if !has_room {
             write(out, &Response::Error { error: overloaded() })
         } else {
-            write(out, answer).and_then(|()| match account.may_owe(out.len()) {
+            write(out, answer).and_then(|()| match account.may_owe(pending + out.len() - before) {
                 true => Ok(()),
                 false => {
                     out.truncate(before);
@@ -345,6 +361,31 @@ pub(crate) fn push_answer(
     }
 }
 
+/// The frame of a large range, as its head and the bytes that follow.
+fn split_range(request_id: u64, answer: &Response) -> Option<(Vec<u8>, Bytes)> {
+    let (bytes, without_bytes) = match answer {
+        Response::Range(range) => {
+            (&range.bytes, Response::Range(RangeDone { bytes: Bytes::new() }))
+        }
+        Response::UnverifiedRange(range) => {
+            let emptied = UnverifiedRange { bytes: Bytes::new(), ..range.clone() };
+            (&range.bytes, Response::UnverifiedRange(emptied))
+        }
+        _ => return None,
+    };
+    if bytes.len() < SHARED_BYTES_MIN {
+        return None;
+    }
+    let mut head = Vec::new();
+    let limit = CLIENT_FRAME_BYTES.checked_sub(bytes.len())?;
+    write_message(&mut head, limit, request_id, &without_bytes).ok()?;
+    announce_last_field(&mut head, bytes.len());
+    Some((head, bytes.clone()))
+}
+
+/// A shorter range is copied into the send buffer. It may be a slice of much more memory, which the quota does not count.
+const SHARED_BYTES_MIN: usize = 256 << 10;
+
 /// Whether this is the reply to a read-only request.
 fn tells(answer: &Response) -> bool {
     matches!(
@@ -360,6 +401,7 @@ fn tells(answer: &Response) -> bool {
             | Response::BatchState(_)
             | Response::Recent(_)
             | Response::Range(_)
+            | Response::UnverifiedRange(_)
             | Response::List(_)
             | Response::Uploads(_)
             | Response::UploadedParts(_)

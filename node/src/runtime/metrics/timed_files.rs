@@ -98,6 +98,10 @@ impl<F: File> File for TimedFile<F> {
         self.file.read_at(offset, buffer)
     }
 
+    fn read_to_vec(&self, offset: u64, length: usize) -> Result<Vec<u8>, FileError> {
+        self.file.read_to_vec(offset, length)
+    }
+
     fn read_at_once(&self, offset: u64, buffer: &mut [u8]) -> bool {
         self.file.read_at_once(offset, buffer)
     }

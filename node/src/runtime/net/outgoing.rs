@@ -15,7 +15,11 @@ const BATCH_BYTES_MAX: usize = 64 << 10;
 
 /// A connection's pending bytes.
 pub(crate) struct Outgoing {
-    pending: RefCell<Vec<u8>>,
+    /// Chunks that were queued without a copy, and the frames before them.
+    chunks: RefCell<Vec<Bytes>>,
+    chunk_bytes: Cell<usize>,
+    /// The frames after the last chunk.
+    frames: RefCell<Vec<u8>>,
     limit: usize,
     /// Size of the previous batch.
     usual: Cell<usize>,
@@ -31,7 +35,9 @@ impl Outgoing {
     /// Refuses further frames while `limit` bytes or more are waiting.
     pub(crate) fn new(limit: usize) -> Outgoing {
         Outgoing {
-            pending: RefCell::new(Vec::new()),
+            chunks: RefCell::new(Vec::new()),
+            chunk_bytes: Cell::new(0),
+            frames: RefCell::new(Vec::new()),
             limit,
             usual: Cell::new(0),
             dropped: Cell::new(0),
@@ -47,13 +53,14 @@ impl Outgoing {
     ///
     /// Returns false when the frame was not taken: the connection is closed, its buffer is full, or `write` refused.
     pub(crate) fn push(&self, write: impl FnOnce(&mut Vec<u8>) -> bool) -> bool {
-        let mut pending = self.pending.borrow_mut();
-        let before = pending.len();
+        let is_full = self.pending() >= self.limit;
+        let mut frames = self.frames.borrow_mut();
+        let before = frames.len();
         if before == 0 {
-            pending.reserve(self.usual.get().clamp(BATCH_BYTES_MIN, BATCH_BYTES_MAX));
+            frames.reserve(self.usual.get().clamp(BATCH_BYTES_MIN, BATCH_BYTES_MAX));
         }
-        if self.closed.get() || before >= self.limit || !write(&mut pending) {
-            pending.truncate(before);
+        if self.closed.get() || is_full || !write(&mut frames) {
+            frames.truncate(before);
             self.dropped.set(self.dropped.get() + 1);
             return false;
         }
@@ -63,9 +70,23 @@ impl Outgoing {
         true
     }
 
+    /// Queues a frame that consists of `head` and `rest`, without copying `rest`.
+    pub(crate) fn push_shared(&self, head: &[u8], rest: Bytes) -> bool {
+        let is_taken = self.push(|frames| {
+            frames.extend_from_slice(head);
+            true
+        });
+        if is_taken {
+            let frames = self.frames.take();
+            self.chunk_bytes.set(self.chunk_bytes.get() + frames.len() + rest.len());
+            self.chunks.borrow_mut().extend([frames.into(), rest]);
+        }
+        is_taken
+    }
+
     /// Bytes that wait to be written.
     pub(crate) fn pending(&self) -> usize {
-        self.pending.borrow().len()
+        self.chunk_bytes.get() + self.frames.borrow().len()
     }
 
     /// Waits until fewer than `bytes` are pending, or the buffer is closed. Supports one waiter.
@@ -76,13 +97,18 @@ impl Outgoing {
     }
 
     /// Waits for frames and takes all of them. `None` once closed and empty.
-    pub(crate) async fn take(&self) -> Option<Bytes> {
+    pub(crate) async fn take(&self) -> Option<Vec<Bytes>> {
         loop {
-            let bytes = std::mem::take(&mut *self.pending.borrow_mut());
-            if !bytes.is_empty() {
-                self.usual.set(bytes.len());
+            if self.pending() > 0 {
+                let frames = self.frames.take();
+                self.usual.set(frames.len());
+                self.chunk_bytes.set(0);
+                let mut batch = self.chunks.take();
+                if !frames.is_empty() {
+                    batch.push(frames.into());
+                }
                 self.taken.notify_one();
-                return Some(bytes.into());
+                return Some(batch);
             }
             if self.closed.get() {
                 return None;
@@ -133,7 +159,17 @@ mod tests {
     async fn frames_gather_while_nobody_writes() {
         let outgoing = Outgoing::new(1_000);
         assert!(outgoing.push(frame(b"one")) && outgoing.push(frame(b"two")));
-        assert_eq!(&outgoing.take().await.unwrap()[..], b"onetwo");
+        assert_eq!(outgoing.take().await.unwrap().concat(), b"onetwo");
+    }
+
+    #[tokio::test]
+    async fn a_shared_chunk_keeps_its_place_and_counts_towards_the_limit() {
+        let outgoing = Outgoing::new(12);
+        assert!(outgoing.push(frame(b"one")) && outgoing.push_shared(b"[", "two]".into()));
+        assert!(outgoing.push(frame(b"three")) && !outgoing.push_shared(b"[", "four]".into()));
+        assert_eq!(outgoing.pending(), 13);
+        assert_eq!(outgoing.take().await.unwrap().concat(), b"one[two]three");
+        assert_eq!(outgoing.pending(), 0);
     }
 
     #[tokio::test]
@@ -142,7 +178,7 @@ mod tests {
         outgoing.pending_below(1).await;
         assert!(outgoing.push(frame(b"one")));
         let (batch, ()) = tokio::join!(outgoing.take(), outgoing.pending_below(3));
-        assert_eq!((&batch.unwrap()[..], outgoing.pending()), (&b"one"[..], 0));
+        assert_eq!((&batch.unwrap().concat()[..], outgoing.pending()), (&b"one"[..], 0));
         assert!(outgoing.push(frame(b"two")));
         let close = async { outgoing.close() };
         tokio::join!(outgoing.pending_below(3), close);
@@ -154,7 +190,7 @@ mod tests {
         assert!(outgoing.push(frame(b"abcdef")));
         assert!(!outgoing.push(frame(b"g")));
         assert_eq!(outgoing.dropped(), 1);
-        assert_eq!(&outgoing.take().await.unwrap()[..], b"abcdef");
+        assert_eq!(outgoing.take().await.unwrap().concat(), b"abcdef");
         let half_written = |out: &mut Vec<u8>| {
             out.push(1);
             false

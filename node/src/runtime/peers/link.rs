@@ -214,8 +214,8 @@ pub(crate) fn verified_chain(connection: &Connection) -> Vec<CertificateDer<'sta
 /// Writes batches until the connection or the buffer closes. Then waits for the peer's acknowledgement, because closing the connection
 /// discards unacknowledged data. A lost stream is reported as a lost connection.
 async fn write(mut stream: SendStream, outgoing: Rc<Outgoing>) {
-    while let Some(batch) = outgoing.take().await {
-        if stream.write_chunk(batch).await.is_err() {
+    while let Some(mut batch) = outgoing.take().await {
+        if stream.write_all_chunks(&mut batch).await.is_err() {
             break;
         }
     }

@@ -261,7 +261,16 @@ fn a_reader_finds_fragments_while_they_migrate() {
         let mut nodes = Nodes::of(7, 0..3);
         let part = nodes.store_value(1)[0];
         let (bucket, key, options) = (bucket(), key("k"), request_options());
-        let range = GetRange { bucket, key, upload: UPLOAD, part, offset: 0, length: 9, options };
+        let range = GetRange {
+            bucket,
+            key,
+            upload: UPLOAD,
+            part,
+            offset: 0,
+            length: 9,
+            options,
+            unverified: false,
+        };
         let request = if is_finish { nodes.end_of(&[part]) } else { Request::GetRange(range) };
         nodes.switch(3..6);
         nodes.tell(6, BulkInput::Client { client: ClientId(1), request_id: 0, request });

@@ -224,6 +224,7 @@ fn a_read_asks_only_the_preferred_holders_and_a_holder_asks_nobody() {
     let range = |length| {
         let (bucket, key) = (bucket(), key("k"));
         Request::GetRange(GetRange {
+            unverified: false,
             bucket,
             key,
             upload,

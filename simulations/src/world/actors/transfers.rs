@@ -77,6 +77,8 @@ struct Range {
     /// Relative to the start of the part.
     offset: u32,
     length: u32,
+    /// The client verifies it in place of the holders.
+    unverified: bool,
 }
 
 #[derive(Debug)]
@@ -373,8 +375,17 @@ impl World {
             Step::Locate(Range { upload, part, .. }) => {
                 Request::LocatePart(LocatePart { bucket, key, upload, part, options })
             }
-            Step::Range(Range { upload, part, offset, length, .. }) => {
-                Request::GetRange(GetRange { bucket, key, upload, part, offset, length, options })
+            Step::Range(Range { upload, part, offset, length, unverified, .. }) => {
+                Request::GetRange(GetRange {
+                    bucket,
+                    key,
+                    upload,
+                    part,
+                    offset,
+                    length,
+                    options,
+                    unverified,
+                })
             }
         }
     }
@@ -496,6 +507,15 @@ impl World {
             (Step::Range(range), Response::Range(done)) => {
                 self.check_range(range, &done.bytes);
                 self.read_on(slot);
+            }
+            (Step::Range(range), Response::UnverifiedRange(done)) if range.unverified => {
+                let hash = ContentHash::of_piece(&done.bytes);
+                if range.part.has_piece(range.offset, hash, &done.piece_hashes) {
+                    self.check_range(range, &done.bytes);
+                    self.read_on(slot);
+                } else {
+                    self.take_step(slot, Step::Range(Range { unverified: false, ..range }), 0);
+                }
             }
             (_, other) => self.report_unexpected(id, &other),
         }
@@ -695,7 +715,16 @@ impl World {
                 for offset in (offset..end).step_by(step as usize) {
                     let length = step.min(end - offset);
                     let upload = value.dot.actor;
-                    ranges.push(Range { write, upload, part: *part, begin, offset, length });
+                    let unverified = self.plan.unverified_reads && part.is_piece(offset, length);
+                    ranges.push(Range {
+                        write,
+                        upload,
+                        part: *part,
+                        begin,
+                        offset,
+                        length,
+                        unverified,
+                    });
                 }
                 begin += part.length;
             }

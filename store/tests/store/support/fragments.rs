@@ -79,7 +79,7 @@ impl Part {
     /// A job that reads the whole fragment of a piece.
     pub(crate) fn read(&self, piece: u32) -> FragmentJob {
         let length = self.fragment(piece).len() as u32;
-        FragmentJob::Read { name: self.name(), piece, offset: 0, length }
+        FragmentJob::Read { name: self.name(), piece, offset: 0, length, unverified: false }
     }
 
     pub(crate) fn sealed(&self) -> SealedFragment {

@@ -98,6 +98,7 @@ impl Load {
             offset: 0,
             length: version.contents.length,
             options: self.request.options().expect("a read has options").clone(),
+            unverified: false,
         })
     }
 

@@ -4,7 +4,7 @@
 //! and the rest of its part are sent whole through one node, while other fragments may still be in flight. A reader looks up the holders
 //! once per part, and reads through a node where a holder is missing.
 //!
-//! Unlike the real client, it has only one piece in flight at a time.
+//! Unlike the real client, it has only one piece in flight at a time, and lets the holders verify what it reads directly.
 
 use std::collections::BTreeMap;
 
@@ -104,7 +104,12 @@ impl World {
                 for slice in range.part.slices(range.offset, range.length) {
                     let holder = (*holders.get(usize::from(slice.index))?)?;
                     let length = slice.to - slice.from;
-                    let request = Request::GetRange(GetRange { offset, length, ..whole.clone() });
+                    let request = Request::GetRange(GetRange {
+                        offset,
+                        length,
+                        unverified: false,
+                        ..whole.clone()
+                    });
                     legs.push(leg(holder, request, Some(Range { offset, length, ..*range })));
                     offset += length;
                 }
