@@ -56,11 +56,11 @@ async fn warn_of_missed_writes(source: &Client, output: Output) {
     }
 }
 
-/// A restore or an import replaces only the values that it can read.
+/// A restore or an import compares its values only with those that it can read.
 async fn warn_of_late_writes(target: &Client, output: Output) {
     for node in nodes_with_unseen_writes(target, &statuses(target, STATUS_PATIENCE).await) {
         output.warn(&format!(
-            "{node}. Writes that it has not passed on are not replaced, so repeat this command when kv status is healthy."
+            "{node}. Writes and deletes that it has not passed on are not taken into account, so repeat this command when kv status is healthy."
         ));
     }
 }

@@ -1264,3 +1264,24 @@ def test_a_restore_deletes_nothing_in_a_bucket_that_cannot_store_its_large_value
     site.kv("put", "a", "mine", "-b", "two")
     site.kv("restore", "repo", "--into", "two", "--existing", "replace", "--delete", exits=2)
     assert site.kv("get", "a", "-b", "two") == b"mine"
+
+
+def test_a_backup_of_2c35ca4_is_restored_although_it_has_missed_that_versioning_was_enabled(cluster):
+    site = cluster(1)
+    shutil.copytree(Path(__file__).parent / "releases/2c35ca4-missed-versioning", site.dir / "repo")
+    site.kv("restore", "repo", "--bucket", "docs")
+    assert site.history("plan", "docs") == [b"one", b"two"]
+
+
+def test_an_export_does_not_read_a_later_bucket_of_the_same_name(cluster):
+    site = cluster(1)
+    site.kv("put", "film", stdin=os.urandom(30 * MIB))
+    site.kv("bucket", "create", "zebras", "--rule", "consensus")
+    # The full pipe holds the export in its first bucket.
+    export = site.spawn(KV, "export", stdout=subprocess.PIPE)
+    export.stdout.readline()
+    site.kv("bucket", "delete", "zebras")
+    site.kv("bucket", "create", "zebras", "--rule", "counter")
+    site.kv("counter", "add", "seen", 1, "-b", "zebras")
+    assert b'"key":"seen"' not in export.stdout.read()
+    assert export.wait() != 0

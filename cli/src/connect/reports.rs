@@ -5,10 +5,52 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use kvorum_client::pages::Pages;
-use kvorum_client::{Client, OperationError};
+use kvorum_client::{Client, ConnectError, ErrorKind, OperationError};
 use kvorum_protocol::message::{PeerStatus, StatusDone, ValueAtRisk};
 use kvorum_ring::NodeId;
 use tokio::time::timeout;
+
+/// The result of asking nodes for their status.
+#[derive(Default)]
+pub(crate) struct Survey {
+    /// Each node's status, if it has answered in time.
+    pub(crate) statuses: Vec<(NodeId, Option<StatusDone>)>,
+    /// The nodes that run, but have answered with an error. One that is cut off does so if it cannot check a new token.
+    pub(crate) refusing: Vec<NodeId>,
+}
+
+impl Survey {
+    async fn of(
+        client: &Client,
+        nodes: impl IntoIterator<Item = NodeId>,
+        patience: Duration,
+    ) -> Survey {
+        let ask = async |node| (node, timeout(patience, client.status_of(node)).await);
+        let mut survey = Survey::default();
+        for (node, answer) in join_all(nodes.into_iter().map(ask)).await {
+            if matches!(&answer, Ok(Err(error)) if is_refusal(error)) {
+                survey.refusing.push(node);
+            }
+            survey.statuses.push((node, answer.ok().and_then(Result::ok)));
+        }
+        survey
+    }
+
+    pub(crate) async fn of_members(client: &Client, patience: Duration) -> Survey {
+        let members = Vec::from_iter(client.topology().nodes.iter().map(|node| node.id));
+        Survey::of(client, members, patience).await
+    }
+}
+
+fn is_refusal(error: &OperationError) -> bool {
+    match &error.kind {
+        ErrorKind::Answered { .. } => true,
+        ErrorKind::NoNode(causes) => {
+            causes.iter().any(|(_, cause)| matches!(cause, ConnectError::Refused(_)))
+        }
+        _ => false,
+    }
+}
 
 /// Each node's status, if it has answered in time.
 pub(crate) async fn statuses_of(
@@ -16,11 +58,7 @@ pub(crate) async fn statuses_of(
     nodes: impl IntoIterator<Item = NodeId>,
     patience: Duration,
 ) -> Vec<(NodeId, Option<StatusDone>)> {
-    let ask = async |node| {
-        let answer = timeout(patience, client.status_of(node)).await;
-        (node, answer.ok().and_then(Result::ok))
-    };
-    join_all(nodes.into_iter().map(ask)).await
+    Survey::of(client, nodes, patience).await.statuses
 }
 
 /// The same for all members.
@@ -28,8 +66,7 @@ pub(crate) async fn statuses(
     client: &Client,
     patience: Duration,
 ) -> Vec<(NodeId, Option<StatusDone>)> {
-    let members = Vec::from_iter(client.topology().nodes.iter().map(|node| node.id));
-    statuses_of(client, members, patience).await
+    Survey::of_members(client, patience).await.statuses
 }
 
 /// All pages of the values that one node lists.

@@ -16,7 +16,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use clap::Args;
 use futures_util::StreamExt;
-use kvorum_client::{Client, OperationError};
+use kvorum_client::{Client, OperationError, pinned_names};
 use kvorum_protocol::message::{Bucket, GetValue};
 use kvorum_protocol::{BucketName, Key, MergeRule};
 use serde_json::{Value, json};
@@ -244,8 +244,9 @@ type Read = (Key, Outcome<Vec<GetValue>>);
 impl Export {
     async fn write(&mut self, buckets: &[Bucket], options: &ExportArguments) -> Outcome<()> {
         self.sink.line(line::head(buckets)).await?;
-        for bucket in buckets {
-            self.write_bucket(bucket, &options.prefix()).await?;
+        // A name with its generation never reaches a later bucket of that name, which may have another rule.
+        for (name, bucket) in pinned_names(buckets).into_iter().zip(buckets) {
+            self.write_bucket(&Bucket { name, ..bucket.clone() }, &options.prefix()).await?;
         }
         self.sink.line(line::end(self.sink.position.lines - 1, self.left_out.len() as u64)).await
     }
@@ -385,7 +386,7 @@ impl Export {
 
     /// Records that a value of this key is not in the export.
     fn leave_out(&mut self, described: &Bucket, key: &Key, failure: &Failure) {
-        let bucket = described.name.as_str();
+        let bucket = described.name.plain().to_string();
         let mut document = get::failed(key, failure);
         if !self.output.is_json() {
             self.output

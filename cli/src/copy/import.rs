@@ -211,9 +211,9 @@ pub(crate) async fn run(options: &ImportArguments, output: Output) -> Outcome<Ex
     {
         takes_large_values(&buckets[0], &name, line)?;
     }
-    if options.existing == Existing::Replace {
-        warn_of_late_writes(&client, output).await;
-    }
+    // Cluster time decides which values have expired.
+    client.confirm_time().await;
+    warn_of_late_writes(&client, output).await;
     let target = |bucket: &Bucket| {
         let target = options.target(&client, bucket, keys.source.is_table());
         (bucket.name.clone(), Arc::new(target))

@@ -307,7 +307,7 @@ pub(crate) fn holds(
     let (key, key_base64) = text_or_base64(key.as_bytes());
     let description = held.about.description.as_deref().cloned().unwrap_or_default();
     let mut line = Line {
-        bucket: Some(bucket.name.as_str().to_owned()),
+        bucket: Some(bucket.name.plain().to_string()),
         key,
         key_base64,
         large: held

@@ -237,7 +237,8 @@ struct Mirror<'a> {
     tasks: RefCell<BTreeMap<BucketName, Task>>,
     /// They outlast the tasks, which start again when a setting changes.
     configurations: RefCell<BTreeMap<BucketName, Arc<TargetConfiguration>>>,
-    /// With `--overwrite`, the target has writes of its own. A scan may miss some until all its nodes have been seen in sync.
+    /// The target may have writes that a scan misses, until all its nodes have been seen in sync. With `--overwrite` these are its own.
+    /// A node that was away may also have the first attempt of a write that the mirror has repeated elsewhere, and replaced since.
     awaits_target: Cell<bool>,
     /// Until all buckets have started: the number of the source's nodes that were not seen in sync.
     absent_at_start: Cell<usize>,
@@ -284,6 +285,12 @@ impl Mirror<'_> {
 
     /// Once all its nodes are in sync, the scans that have begun earlier are repeated.
     async fn target_obstacle(&self, purpose: Purpose) -> Option<String> {
+        if purpose == Purpose::Drain
+            && !self.awaits_target.get()
+            && self.nodes.is_target_divided().await
+        {
+            self.awaits_target.set(true);
+        }
         if !self.awaits_target.get() {
             return None;
         }
@@ -304,7 +311,9 @@ impl Mirror<'_> {
     }
 
     async fn warn_of_target(&self) {
-        if let Some(obstacle) = self.target_obstacle(Purpose::Drain).await {
+        if self.options.overwrite
+            && let Some(obstacle) = self.target_obstacle(Purpose::Drain).await
+        {
             self.status
                 .remarks
                 .warn(&format!("{obstacle}, so writes of the target may escape --overwrite."));
@@ -314,6 +323,11 @@ impl Mirror<'_> {
     /// Waits until a scan can find the writes that are only in hints or on one owner. After a failure, the others are still worth copying.
     async fn await_handoff(&self, patience: Duration) -> Outcome<()> {
         let Some(obstacle) = lasting(patience, || self.obstacle(Purpose::Scan)).await else {
+            if self.nodes.unchecked_in_source() > 0 {
+                self.status.remarks.warn(
+                    "a node of the source does not answer. Writes that it has not passed on are not copied.",
+                );
+            }
             return Ok(());
         };
         let message = format!("The copy may be incomplete: {obstacle}.");

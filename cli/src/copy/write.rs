@@ -160,8 +160,8 @@ impl<'a> KeyWrite<'a> {
         }
     }
 
-    /// Reads the key's current values. `beside` only adds values, so a stale read is harmless. The other modes need a strict quorum, but
-    /// `keep` falls back to the bucket's R if that read fails.
+    /// Reads the key's current values. A stale owner could show a deleted value, or lack the one that must be kept, so this takes a strict
+    /// quorum. `beside` only adds values, and falls back to the bucket's R if that read fails.
     ///
     /// An import must work with nodes that know no `GetState`.
     async fn read(&self, existing: Existing) -> Outcome<TargetValues> {
@@ -170,9 +170,8 @@ impl<'a> KeyWrite<'a> {
         };
         let strict = || request().strict().r(self.target.read_quorum).send();
         let read = match existing {
-            Existing::Beside => request().send().await,
-            Existing::Replace => strict().await,
-            Existing::Keep => match strict().await {
+            Existing::Replace | Existing::Keep => strict().await,
+            Existing::Beside => match strict().await {
                 Err(_) => request().send().await,
                 read => read,
             },

@@ -300,9 +300,20 @@ impl Client {
         tokio::join!(self.shared.nodes.close(), self.shared.bulk.close());
     }
 
-    /// Cluster time, in milliseconds since 1970. It is this machine's time if that is right, or if the nodes are too old to report theirs.
+    /// Cluster time, in milliseconds since 1970. It is this machine's time if that is right, or until a node has reported it.
     pub fn time_ms(&self) -> u64 {
         self.shared.clock.now_us() / 1_000
+    }
+
+    /// Asks for cluster time, unless it is known. Returns false if [`Client::time_ms`] is still only this machine's time: too few nodes
+    /// have met since they started, or they are too old to report it.
+    pub async fn confirm_time(&self) -> bool {
+        if !self.shared.clock.is_known()
+            && let Err(error) = self.shared.refetch().await
+        {
+            tracing::debug!(%error, "the topology refresh failed");
+        }
+        self.shared.clock.is_known()
     }
 
     /// A fresh operation id, with cluster time.

@@ -54,6 +54,11 @@ impl ClusterClock {
         self.started_us.store(now_us.saturating_sub(micros(now - self.started)), Ordering::Relaxed);
     }
 
+    /// Whether any node has reported the time.
+    pub(crate) fn is_known(&self) -> bool {
+        self.started_us.load(Ordering::Relaxed) != 0
+    }
+
     /// Microseconds since 1970.
     pub(crate) fn now_us(&self) -> u64 {
         self.time_at(Instant::now(), local_us())

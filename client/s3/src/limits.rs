@@ -9,6 +9,9 @@ pub(crate) const CONNECTIONS: usize = 1_024;
 pub(crate) const ADMIN_CONNECTIONS: usize = 64;
 pub(crate) const ADMIN_WITHIN: Duration = Duration::from_secs(5);
 
+/// How often the nodes are asked for cluster time until they know it.
+pub(crate) const CONFIRM_TIME_EVERY: Duration = Duration::from_secs(1);
+
 /// A connection's read buffer, which also bounds a request's headers. A smaller one costs more system calls in a large put.
 pub(crate) const BUFFER_BYTES: usize = 256 << 10;
 

@@ -23,6 +23,10 @@ use crate::{Gateway, limits, object};
 
 pub(crate) async fn run(gateway: Arc<Gateway>) {
     let day = gateway.options.lifecycle_day;
+    // This machine's clock may be wrong, and must not expire objects. Puts need the time too, so it is asked for at once.
+    while !gateway.catalog.client.confirm_time().await {
+        sleep(limits::CONFIRM_TIME_EVERY).await;
+    }
     // Gateways that start together should not sweep together.
     sleep((day / 24).mul_f64(rand::random())).await;
     loop {

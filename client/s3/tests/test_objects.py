@@ -296,6 +296,15 @@ def test_a_get_never_sends_the_bytes_of_a_corrupt_fragment_and_has_it_rebuilt():
         until(lambda: [it.read_bytes() for it in site.dir.glob("cluster/*/log/fragments/*-00")] == [intact])
 
 
+def test_a_siblings_bucket_inherits_no_uploads_from_an_earlier_one_of_its_name(site, s3):
+    site.kv("bucket", "create", "again")
+    until(lambda: code(s3.create_multipart_upload, Bucket="again", Key="key") is None)
+    assert len(s3.list_multipart_uploads(Bucket="again")["Uploads"]) == 1
+    site.kv("bucket", "delete", "again", "--force", "--yes")
+    site.kv("bucket", "create", "again")
+    assert "Uploads" not in s3.list_multipart_uploads(Bucket="again")
+
+
 def test_a_put_takes_many_small_entries_of_metadata(site, s3, bucket):
     s3.put_object(Bucket=bucket, Key="key", Metadata={f"m{number}": "x" for number in range(200)})
     # Python's HTTP client would refuse an answer with that many headers.

@@ -70,7 +70,7 @@ crate::wire_struct! {
         pub layout: Bytes,
         /// How many partitions it has.
         pub partitions: u32,
-        /// Cluster time, in milliseconds since 1970; 0 if the node has not learned it yet, or runs an older release.
+        /// Cluster time, in milliseconds since 1970; 0 until the node knows enough clocks, or runs an older release.
         pub time_ms: u64 = 0,
     }
 }

@@ -603,6 +603,7 @@ fn downgrade_request(request: &mut Request) {
         Request::List(list) => (list.delimiter, list.quorum) = (Bytes::new(), false),
         Request::Get(get) => get.about_only = false,
         Request::GetState(get) => get.manifests_through = None,
+        Request::GetRange(get) => get.unverified = false,
         Request::BucketCreate(set) | Request::BucketSet(set) => {
             (set.bucket.settings.state, set.bucket.settings.revision) = (None, None);
             set.bucket.settings.inline_bytes = None;

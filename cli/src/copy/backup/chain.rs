@@ -119,6 +119,10 @@ pub(super) fn hex(hash: ContentHash) -> String {
 }
 
 impl Manifest {
+    pub(super) fn is_of_earlier_release(&self) -> bool {
+        self.chain_bytes == 0
+    }
+
     /// Checks that the previous backup is the one that this one was based on. Two repositories may have been copied into one.
     pub(super) fn check_continues(&self, repository: &Repository, began_ms: u64) -> Outcome<()> {
         if self.base_began_ms.is_none_or(|at_ms| at_ms == began_ms) {

@@ -88,7 +88,6 @@ pub(super) async fn run(options: &CreateArguments, output: Output) -> Outcome<()
     let patience = deadline(&options.connection);
     let (found, client) =
         find_and_connect(&options.connection, output, |it| it.deadline(patience)).await?;
-    let began_ms = client.time_ms();
     let repository = options.location.create(output).await?;
     let scope = options.scope(&client);
     let numbers = repository.numbers().await?;
@@ -100,6 +99,9 @@ pub(super) async fn run(options: &CreateArguments, output: Output) -> Outcome<()
     repository.warn_of_other_owner(number - 1, output);
     repository.close_folders(number)?;
     let buckets = chosen_buckets(&client, options, number).await?;
+    // That has waited for a majority of the nodes, which know the time.
+    client.confirm_time().await;
+    let began_ms = client.time_ms();
     match chain.manifests.first() {
         Some(previous) => check_source(&client, &buckets, previous, output).await?,
         None => repository.check_can_commit().await?,

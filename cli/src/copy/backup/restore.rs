@@ -12,7 +12,7 @@ use futures_util::stream::{self, StreamExt};
 use kvorum_client::Client;
 use kvorum_protocol::limits::LARGE_VALUE_COPIES;
 use kvorum_protocol::message::{Bucket, KeyState, KeyVersion, KeyVersions};
-use kvorum_protocol::{ACL_TAG, BucketName, Key, Versioning};
+use kvorum_protocol::{ACL_TAG, BucketName, Key, MergeRule, Versioning};
 use serde::Serialize;
 
 use crate::connect::connect_with;
@@ -22,7 +22,7 @@ use crate::copy::backup::location::Location;
 use crate::copy::backup::maintain::warn_of_losses;
 use crate::copy::planted::Planted;
 use crate::copy::scan::{ABSENT, Batch, KeyRange, lower};
-use crate::copy::write::target::{Copier, Wanted, Written, drop_expired};
+use crate::copy::write::target::{Copier, Wanted, Written, drop_expired, needs_versioning};
 use crate::copy::write::value::LargeValues;
 use crate::copy::write::{Done, Doubts, Existing};
 use crate::copy::{buckets, export, warn_of_late_writes};
@@ -94,7 +94,8 @@ struct Tally {
 pub(crate) async fn run(options: &RestoreArguments, output: Output) -> Outcome<ExitCode> {
     let repository = options.location.open(output).await?;
     let backup = options.backup.resolve(&repository).await?;
-    let chain = Chain::read(&repository, backup).await?;
+    let mut chain = Chain::read(&repository, backup).await?;
+    repository.unless_pruned(backup, add_missed_versioning(&mut chain, options).await).await?;
     let (chosen, prefix) = options.select(&chain.manifests[0])?;
     let client =
         connect_with(&options.connection, output, |it| it.deadline(deadline(&options.connection)))
@@ -104,6 +105,8 @@ pub(crate) async fn run(options: &RestoreArguments, output: Output) -> Outcome<E
     for saved in &chosen {
         found.push(restore.check_target(saved).await?);
     }
+    // That has waited for a majority of the nodes. Their time decides which values have expired.
+    restore.client.confirm_time().await;
     restore.check_spares_repository(&chosen, backup).await?;
     let total =
         repository.unless_pruned(backup, restore.check_files(&chosen, &found).await).await?;
@@ -114,7 +117,7 @@ pub(crate) async fn run(options: &RestoreArguments, output: Output) -> Outcome<E
         ));
     }
     warn_of_losses(&repository, backup, output).await;
-    if options.existing == Some(Existing::Replace) || options.delete {
+    if options.existing.is_some() || options.delete {
         warn_of_late_writes(&restore.client, output).await;
     }
     let mut tally = Tally { backup, ..Tally::default() };
@@ -150,6 +153,34 @@ pub(crate) async fn run(options: &RestoreArguments, output: Output) -> Outcome<E
         }
     }
     tally.report(options, progress, output)
+}
+
+/// An earlier release has saved a bucket as unversioned, with histories, if versioning was enabled during the backup.
+async fn add_missed_versioning(chain: &mut Chain, options: &RestoreArguments) -> Outcome<()> {
+    if !chain.manifests[0].is_of_earlier_release() {
+        return Ok(());
+    }
+    let (chosen, prefix) = options.select(&chain.manifests[0])?;
+    let mut versioned = Vec::new();
+    for SavedBucket { bucket, .. } in chosen {
+        let settings = &bucket.settings;
+        if settings.rule != MergeRule::Consensus || settings.versioning() != Versioning::Off {
+            continue;
+        }
+        let mut cursor = chain.cursor(&bucket.name, &prefix);
+        while let Some(key) = cursor.peek().await? {
+            if needs_versioning(&cursor.take_entry(key).await?.1) {
+                versioned.push(bucket.name.clone());
+                break;
+            }
+        }
+    }
+    for SavedBucket { bucket, .. } in &mut chain.manifests[0].buckets {
+        if versioned.contains(&bucket.name) {
+            bucket.settings = bucket.settings.clone().with_versioning(Versioning::Enabled);
+        }
+    }
+    Ok(())
 }
 
 impl RestoreArguments {
@@ -236,9 +267,9 @@ impl Restore<'_> {
         let Some(found) = buckets::find(&self.client, &self.wanted(saved)).await? else {
             return Ok(None);
         };
-        let needs_versioning = saved.bucket.settings.versioning() != Versioning::Off;
+        let has_versions = saved.bucket.settings.versioning() != Versioning::Off;
         let has_versioning = found.settings.versioning() != Versioning::Off;
-        if needs_versioning && !has_versioning && !self.replaces_bucket() {
+        if has_versions && !has_versioning && !self.replaces_bucket() {
             return Err(Failure::usage(format!(
                 "the backup has versions, but bucket {} has no versioning; nothing was written",
                 found.name

@@ -12,7 +12,7 @@ use kvorum_ring::NodeId;
 use tokio::sync::Mutex;
 use tokio::time::sleep;
 
-use crate::connect::reports::{is_cut_off, statuses, values_at_risk};
+use crate::connect::reports::{Survey, is_cut_off, statuses, values_at_risk};
 use crate::copy::disks::{Disks, LayoutHistory};
 use crate::keys::transfer::failed;
 use crate::terminal::failure::Outcome;
@@ -98,11 +98,8 @@ async fn read_disks(client: &Client, patience: Duration) -> Disks {
 }
 
 /// Why a read of a cluster could miss a write: a node has undelivered hints, or is or has just been cut off.
-fn obstacle(
-    answers: &[(NodeId, Option<StatusDone>)],
-    cluster: &str,
-    purpose: Purpose,
-) -> Option<String> {
+fn obstacle(survey: &Survey, cluster: &str, purpose: Purpose) -> Option<String> {
+    let answers = &survey.statuses;
     let statuses = || answers.iter().filter_map(|(_, status)| status.as_ref());
     for status in statuses() {
         let name = &status.node.name;
@@ -112,6 +109,22 @@ fn obstacle(
         if is_cut_off(status, answers) {
             return Some(format!("node {name} of the {cluster} is cut off from the others"));
         }
+    }
+    let has_answered = |node| statuses().any(|status| status.node.node == node);
+    for status in statuses() {
+        if let Some(peer) = status.peers.iter().find(|peer| !peer.up && has_answered(peer.node)) {
+            return Some(format!(
+                "nodes {} and {} of the {cluster} are not connected",
+                status.node.name, peer.name
+            ));
+        }
+    }
+    let mut peers = statuses().flat_map(|status| &status.peers);
+    if let Some(peer) = peers.find(|peer| survey.refusing.contains(&peer.node)) {
+        let name = &peer.name;
+        return Some(format!(
+            "node {name} of the {cluster} runs, but refuses to report its status"
+        ));
     }
     // A write with W = 1 during a partition may have no hint. A quorum read can miss it until anti-entropy has copied it.
     for status in statuses() {
@@ -180,10 +193,10 @@ impl Nodes {
 
     /// Why a read of the source could miss a write.
     pub(super) async fn source_obstacle(&self, purpose: Purpose) -> Option<String> {
-        let answers = statuses(&self.source, PATIENCE).await;
-        let absent = answers.iter().filter(|(_, status)| status.is_none()).count();
+        let survey = Survey::of_members(&self.source, PATIENCE).await;
+        let absent = survey.statuses.iter().filter(|(_, status)| status.is_none()).count();
         self.absent.store(absent, Ordering::Relaxed);
-        obstacle(&answers, "source", purpose)
+        obstacle(&survey, "source", purpose)
     }
 
     /// How many of the source's nodes that check has not covered. Any of them may have started since, and not have caught up yet.
@@ -193,11 +206,18 @@ impl Nodes {
 
     /// Why a scan could miss one of the target's own writes, which would later replace the source's value.
     pub(super) async fn target_obstacle(&self, purpose: Purpose) -> Option<String> {
-        let answers = statuses(&self.target, PATIENCE).await;
-        obstacle(&answers, "target", purpose).or_else(|| match purpose {
-            Purpose::Drain => missing_target_node(&answers),
+        let survey = Survey::of_members(&self.target, PATIENCE).await;
+        obstacle(&survey, "target", purpose).or_else(|| match purpose {
+            Purpose::Drain => missing_target_node(&survey.statuses),
             Purpose::Scan => None,
         })
+    }
+
+    /// Whether a node of the target is down or cut off, as any other sees it.
+    pub(super) async fn is_target_divided(&self) -> bool {
+        let answers = statuses(&self.target, PATIENCE).await;
+        let statuses = answers.iter().filter_map(|(_, status)| status.as_ref());
+        statuses.flat_map(|status| &status.peers).any(|peer| !peer.up)
     }
 
     pub(super) async fn target_disks(&self, since: Instant) -> Disks {

@@ -40,6 +40,7 @@ pub(super) struct Status {
 
 struct Progress {
     buckets: BTreeMap<BucketName, Arc<Changes>>,
+    started_at: Instant,
     compared_at: Instant,
     /// A bucket was created again since then.
     awaits_successor: bool,
@@ -94,6 +95,7 @@ impl Status {
     pub(super) fn new(output: Output) -> Status {
         let progress = Progress {
             buckets: BTreeMap::new(),
+            started_at: Instant::now(),
             compared_at: Instant::now(),
             awaits_successor: false,
             counts: Counts::default(),
@@ -326,7 +328,11 @@ impl Status {
             failure = failure
                 .advise("The named keys include ordinary newer writes and deletes. Back up both clusters, and compare those keys.")
                 .advise("Bring back what was lost from the target's backup, with all versions: kv restore --bucket B --prefix P --existing replace.")
-                .advise("That replaces every key with the prefix. --existing keep adds only what the source lacks, deleted keys too.")
+                .advise("That replaces every key with the prefix. --existing keep adds only what the source lacks, deleted keys too.");
+            if progress.lost.values().any(|it| it.is_stopped) {
+                failure = failure.advise("A restore with --prefix leaves a bucket's settings. Compare those of a named bucket in both clusters, and correct the source's with kv bucket set or through S3.");
+            }
+            failure = failure
                 .advise("Then accept the source as it is: run the mirror with --once --overwrite.");
         }
         Err(failure.detail("lost", [values, keys, uncopied].concat()))
@@ -362,6 +368,10 @@ impl Status {
         let Some(longest_ms) = progress.buckets.values().map(lag_ms).max() else {
             return since_compared;
         };
+        if progress.buckets.values().all(|it| it.queue().complete_ms() == 0) {
+            // This includes the wait for the source's nodes.
+            return progress.started_at.elapsed();
+        }
         let longest = Duration::from_millis(longest_ms);
         if since_compared > BUCKETS_LATE { longest.max(since_compared) } else { longest }
     }

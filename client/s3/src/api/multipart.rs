@@ -65,7 +65,13 @@ pub(super) struct Open {
 }
 
 pub(crate) fn open_prefix(bucket: &S3Bucket) -> String {
-    format!("open/{}/{}/", bucket.name, bucket.created_ms())
+    match bucket.keys.name().generation() {
+        // Only a `consensus` bucket has a creation time, which tells it from an earlier bucket of that name.
+        Some(generation @ 1..) if !bucket.is_consensus() => {
+            format!("open/{}/generation-{generation}/", bucket.name)
+        }
+        _ => format!("open/{}/{}/", bucket.name, bucket.created_ms()),
+    }
 }
 
 /// The key, upload id and time of a listed `open` record.

@@ -149,6 +149,13 @@ impl Clocks {
         !self.peers.is_empty() && self.others_ms.is_empty()
     }
 
+    /// Whether the clocks of further `members` could not move cluster time far. That takes a majority of all clocks, whose medians agree.
+    pub(crate) fn is_settled(&self, members: usize) -> bool {
+        let clocks = self.known() + 1;
+        let (low_ms, high_ms) = self.middle(self.own_ms);
+        clocks >= members || clocks > members / 2 && low_ms.abs_diff(high_ms) <= 2 * BOUND_MS
+    }
+
     /// Converts the local time `now` to the cluster time that decides whether a value has expired.
     pub(crate) fn time(&self, now: Now) -> Now {
         let own_ms = ahead_ms(now);
@@ -259,6 +266,16 @@ mod tests {
                 }
             }
         }
+    }
+
+    #[test]
+    fn the_time_is_settled_once_a_majority_of_the_members_agrees() {
+        const WRONG_MS: i64 = 3_600_000;
+        assert!(clocks(WRONG_MS, &[]).is_settled(1));
+        assert!(!clocks(WRONG_MS, &[]).is_settled(3));
+        assert!(!clocks(WRONG_MS, &[0]).is_settled(3));
+        assert!(clocks(0, &[0]).is_settled(3) && !clocks(0, &[0]).is_settled(4));
+        assert!(clocks(WRONG_MS, &[0]).is_settled(2), "no further clock will come");
     }
 
     #[test]

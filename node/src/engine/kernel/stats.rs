@@ -165,9 +165,11 @@ impl Engine {
         self.clocks.time(now)
     }
 
-    /// Cluster time for clients. `None` until a peer has told this node the time, because the local clock may be wrong.
+    /// Cluster time for clients. `None` until enough peers have told this node the time, because the local clock may be wrong.
     pub(crate) fn confirmed_time_ms(&self, now: Now) -> Option<u64> {
-        (!self.clocks.is_unconfirmed()).then(|| self.time(now).wall_ms)
+        let gone = &self.view.epoch.gone;
+        let members = self.view.members.iter().filter(|it| !gone.contains(&it.id)).count();
+        self.clocks.is_settled(members).then(|| self.time(now).wall_ms)
     }
 
     /// Identifies this node's data. It changes with the store, and whenever the store may have lost a write.

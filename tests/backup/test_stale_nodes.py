@@ -1,0 +1,104 @@
+"""Imports, mirrors and gateways beside a node that is down, stale or cut off, and that clients still reach."""
+
+import json
+import subprocess
+import time
+
+from harness import KV, client, metrics, until
+
+# Nodes talk to each other over UDP, and to these clients over TCP.
+DROP_DATAGRAMS = """
+#define _GNU_SOURCE
+#include <dlfcn.h>
+#include <sys/socket.h>
+ssize_t sendmsg(int fd, const struct msghdr *message, int flags) {
+  ssize_t (*real)(int, const struct msghdr *, int) = dlsym(RTLD_NEXT, "sendmsg");
+  return message->msg_name ? (ssize_t)message->msg_iov[0].iov_len : real(fd, message, flags);
+}
+"""
+
+KEYS = [f"k{number}" for number in range(300)]
+
+
+def start_cut_off(site, name):
+    """Starts a node that cannot send to its peers."""
+    library = site.dir / "cut.so"
+    subprocess.run(["cc", "-shared", "-fPIC", "-o", library, "-x", "c", "-"], input=DROP_DATAGRAMS.encode(), check=True)
+    site.environment["LD_PRELOAD"] = str(library)
+    node = site.start_by_hand(name)
+    del site.environment["LD_PRELOAD"]
+    site.callback(node.kill)
+    until(lambda: b"believed down" in site.run(KV, "status", exits=None).stdout)
+
+
+def table(value):
+    return ("key,value\n" + "".join(f"{key},{value}\n" for key in KEYS)).encode()
+
+
+def test_an_import_that_keeps_does_not_take_an_unreachable_key_for_absent(cluster):
+    site = cluster(3)
+    site.kv("bucket", "create", "prices", "--n", 1)
+    site.kv("import", "-b", "prices", stdin=table("precious"))
+    site.kill(["n3"])
+    words = "import", "-b", "prices", "--existing", "keep", "--timeout", "1s"
+    assert site.run(KV, *words, stdin=table("seed"), exits=None).returncode != 0
+    site.restart("n3")
+    site.kv("hints", "drain")
+    assert site.values("-b", "prices") == {key: ["precious"] for key in KEYS}
+
+
+def test_an_import_writes_a_deleted_key_that_a_stale_node_still_has(cluster):
+    site = cluster(3)
+    site.kv("bucket", "create", "shop", "--r", 1)
+    site.kv("import", "-b", "shop", stdin=table("v"))
+    site.kill(["n3"])
+    site.eventually("delete", "--prefix", "k", "-b", "shop", "--yes")
+    start_cut_off(site, "n3")
+    # The cut-off node refuses its share of the writes, or the client sends them elsewhere.
+    until(lambda: site.run(KV, "import", "-b", "shop", stdin=table("v"), exits=None).returncode == 0)
+    assert site.values("-b", "shop") == {key: ["v"] for key in KEYS}
+
+
+def test_a_mirror_waits_for_a_cut_off_node_that_cannot_check_its_token(cluster):
+    source, target = cluster(3), cluster(1)
+    source.kill(["n3"])
+    (source.dir / "new.token").write_bytes(source.kv("auth", "create", "new", "--bucket", "*:read"))
+    words = "mirror", *target.as_target()[:4], "--token-file", "new.token", "--once", "--timeout", "2s"
+    assert b"a node of the source does not answer" in source.run(KV, *words).stderr
+    start_cut_off(source, "n3")
+    assert b"node n3 of the source runs, but refuses" in source.run(KV, *words, exits=6).stderr
+
+
+def test_a_mirror_scans_again_once_a_node_of_the_target_is_back(cluster):
+    source, target = cluster(1), cluster(3)
+    source.kv("put", "cart", "new")
+    mirror = source.start("mirror", *target.as_target(), "--admin", "127.0.0.1:0")
+    until(lambda: metrics(mirror["admin"])["kvorum_mirror_scans_total"] == 1)
+    target.kill(["n3"])
+    # This stands for the first attempt of an earlier write, which only n3 has stored.
+    target.eventually("put", "cart", "old", "--sibling")
+    # The mirror looks at the target every ten seconds.
+    time.sleep(15)
+    target.restart("n3")
+    until(lambda: target.values() == {"cart": ["new"]}, 120)
+
+
+def test_a_node_with_a_wrong_clock_that_starts_first_expires_no_object(cluster):
+    site = cluster(3)
+    s3 = site.s3()
+    s3.create_bucket(Bucket="logs")
+    s3.put_object(Bucket="logs", Key="key")
+    rule = {"Status": "Enabled", "Filter": {"Prefix": ""}, "Expiration": {"Days": 100_000}}
+    s3.put_bucket_lifecycle_configuration(Bucket="logs", LifecycleConfiguration={"Rules": [rule]})
+    site.kill(["n1", "n2", "n3"])
+    first = site.start_by_hand("n3")
+    print(json.dumps({"sync_us": 0, "is_full": False, "clock_ms": 30 * 86_400_000}), file=first.stdin, flush=True)
+    until(lambda: b"n3" in site.run(KV, "status", exits=None).stdout)
+    gateway = site.gateway("--lifecycle-day", "1s")
+    site.start_node("n1")
+    site.restart("n2")
+    s3 = client(gateway["endpoint"], site.key)
+    # That is time for several sweeps.
+    time.sleep(5)
+    s3.put_object(Bucket="logs", Key="later")
+    assert s3.list_objects_v2(Bucket="logs")["KeyCount"] == 2
