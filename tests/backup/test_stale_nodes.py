@@ -24,9 +24,7 @@ def start_cut_off(site, name):
     """Starts a node that cannot send to its peers."""
     library = site.dir / "cut.so"
     subprocess.run(["cc", "-shared", "-fPIC", "-o", library, "-x", "c", "-"], input=DROP_DATAGRAMS.encode(), check=True)
-    site.environment["LD_PRELOAD"] = str(library)
-    node = site.start_by_hand(name)
-    del site.environment["LD_PRELOAD"]
+    node = site.start_by_hand(name, LD_PRELOAD=str(library))
     site.callback(node.kill)
     until(lambda: b"believed down" in site.run(KV, "status", exits=None).stdout)
 
@@ -54,8 +52,9 @@ def test_an_import_writes_a_deleted_key_that_a_stale_node_still_has(cluster):
     site.kill(["n3"])
     site.eventually("delete", "--prefix", "k", "-b", "shop", "--yes")
     start_cut_off(site, "n3")
-    # The cut-off node refuses its share of the writes, or the client sends them elsewhere.
-    until(lambda: site.run(KV, "import", "-b", "shop", stdin=table("v"), exits=None).returncode == 0)
+    # The client learns from this endpoint that the other nodes are down, and so asks n3 first.
+    words = "import", "-b", "shop", "--endpoint", site.ready["endpoints"][2]
+    until(lambda: site.run(KV, *words, stdin=table("v"), exits=None).returncode == 0)
     assert site.values("-b", "shop") == {key: ["v"] for key in KEYS}
 
 

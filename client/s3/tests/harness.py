@@ -122,7 +122,7 @@ class Site(contextlib.ExitStack):
     def restart(self, name):
         self.nodes[name] = self.start("dev", "--dir", "cluster", "--only", name)["nodes"][0]
 
-    def start_by_hand(self, name):
+    def start_by_hand(self, name, **variables):
         """Starts a node without waiting for it. Returns its process, which reads faults from its input."""
         words = [
             self.binary,
@@ -132,7 +132,8 @@ class Site(contextlib.ExitStack):
             "--until-stdin-closes",
             "--plaintext-loopback",
         ]
-        return self.enter_context(subprocess.Popen(words, stdin=subprocess.PIPE, stderr=self.log, text=True))
+        node = subprocess.Popen(words, env=os.environ | variables, stdin=subprocess.PIPE, stderr=self.log, text=True)
+        return self.enter_context(node)
 
     def impair_only_node(self, sync_ms=0, clock_s=0):
         """Restarts the node of a cluster of one, with slow syncs or with its wall clock ahead. Returns its process."""

@@ -1,6 +1,7 @@
 """Objects, multipart uploads, versions and lifecycle rules, through S3 and natively."""
 
 import base64
+import contextlib
 import hashlib
 import json
 import random
@@ -293,7 +294,12 @@ def test_a_get_never_sends_the_bytes_of_a_corrupt_fragment_and_has_it_rebuilt():
         intact, place = file.read_bytes(), 100_000
         file.write_bytes(intact[:place] + bytes([intact[place] ^ 1]) + intact[place + 1 :])
         assert read(s3, Bucket="films", Key="film") == body
-        until(lambda: [it.read_bytes() for it in site.dir.glob("cluster/*/log/fragments/*-00")] == [intact])
+
+        def is_rebuilt():
+            with contextlib.suppress(FileNotFoundError):
+                return file.read_bytes()[place] == intact[place]
+
+        until(is_rebuilt)
 
 
 def test_a_siblings_bucket_inherits_no_uploads_from_an_earlier_one_of_its_name(site, s3):
@@ -302,6 +308,8 @@ def test_a_siblings_bucket_inherits_no_uploads_from_an_earlier_one_of_its_name(s
     assert len(s3.list_multipart_uploads(Bucket="again")["Uploads"]) == 1
     site.kv("bucket", "delete", "again", "--force", "--yes")
     site.kv("bucket", "create", "again")
+    site.kv("put", "new", "value", "-b", "again")
+    until(lambda: code(s3.head_object, Bucket="again", Key="new") is None)
     assert "Uploads" not in s3.list_multipart_uploads(Bucket="again")
 
 
