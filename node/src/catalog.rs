@@ -25,6 +25,7 @@ use kvorum_ring::ClassId;
 
 use crate::limits;
 
+pub use intent::new_settings;
 pub use tokens::{TokenEntry, TokenRevocation, TokenTable};
 
 /// Buckets by the names under which their records are stored.

@@ -1285,3 +1285,20 @@ def test_an_export_does_not_read_a_later_bucket_of_the_same_name(cluster):
     site.kv("counter", "add", "seen", 1, "-b", "zebras")
     assert b'"key":"seen"' not in export.stdout.read()
     assert export.wait() != 0
+
+
+def test_an_import_checks_the_settings_of_all_buckets_before_it_creates_one(cluster):
+    site = cluster(1)
+    buckets = [{"name": "first", "rule": "siblings"}, {"name": "second", "rule": "siblings", "versioning": "enabled"}]
+    head = json.dumps({"format": "kvorum-export", "version": 2, "buckets": buckets})
+    assert b"bucket second" in site.run(KV, "import", stdin=f"{head}\n".encode(), exits=2).stderr
+    assert b"first" not in site.kv("bucket", "ls")
+
+
+def test_a_prefix_that_selects_nothing_is_reported(cluster):
+    site = cluster(1)
+    site.kv("put", "greeting", "hello")
+    site.kv("export", "all.jsonl")
+    # An unset variable lets the option take the next one as its value.
+    for words in ["import", "all.jsonl"], ["export"]:
+        assert b"no key begins with" in site.run(KV, *words, "--prefix", "--json").stderr

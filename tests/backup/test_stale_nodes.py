@@ -20,13 +20,14 @@ ssize_t sendmsg(int fd, const struct msghdr *message, int flags) {
 KEYS = [f"k{number}" for number in range(300)]
 
 
-def start_cut_off(site, name):
-    """Starts a node that cannot send to its peers."""
+def start_cut_off(site):
+    """Starts n3 so that it cannot send to its peers, and returns its process."""
     library = site.dir / "cut.so"
     subprocess.run(["cc", "-shared", "-fPIC", "-o", library, "-x", "c", "-"], input=DROP_DATAGRAMS.encode(), check=True)
-    node = site.start_by_hand(name, LD_PRELOAD=str(library))
+    node = site.start_by_hand("n3", LD_PRELOAD=str(library))
     site.callback(node.kill)
-    until(lambda: b"believed down" in site.run(KV, "status", exits=None).stdout)
+    until(lambda: b"believed down by n1, n2" in site.run(KV, "status", exits=None).stdout)
+    return node
 
 
 def table(value):
@@ -51,7 +52,7 @@ def test_an_import_writes_a_deleted_key_that_a_stale_node_still_has(cluster):
     site.kv("import", "-b", "shop", stdin=table("v"))
     site.kill(["n3"])
     site.eventually("delete", "--prefix", "k", "-b", "shop", "--yes")
-    start_cut_off(site, "n3")
+    start_cut_off(site)
     # The client learns from this endpoint that the other nodes are down, and so asks n3 first.
     words = "import", "-b", "shop", "--endpoint", site.ready["endpoints"][2]
     until(lambda: site.run(KV, *words, stdin=table("v"), exits=None).returncode == 0)
@@ -64,7 +65,7 @@ def test_a_mirror_waits_for_a_cut_off_node_that_cannot_check_its_token(cluster):
     (source.dir / "new.token").write_bytes(source.kv("auth", "create", "new", "--bucket", "*:read"))
     words = "mirror", *target.as_target()[:4], "--token-file", "new.token", "--once", "--timeout", "2s"
     assert b"a node of the source does not answer" in source.run(KV, *words).stderr
-    start_cut_off(source, "n3")
+    start_cut_off(source)
     assert b"node n3 of the source runs, but refuses" in source.run(KV, *words, exits=6).stderr
 
 
@@ -101,3 +102,17 @@ def test_a_node_with_a_wrong_clock_that_starts_first_expires_no_object(cluster):
     time.sleep(5)
     s3.put_object(Bucket="logs", Key="later")
     assert s3.list_objects_v2(Bucket="logs")["KeyCount"] == 2
+
+
+def test_a_replace_writes_each_value_once_to_an_owner_that_is_cut_off(cluster):
+    site = cluster(3)
+    site.kv("bucket", "create", "prices", "--n", 1)
+    site.kv("import", "-b", "prices", stdin=table("old"))
+    site.kill(["n3"])
+    node = start_cut_off(site)
+    site.kv("import", "-b", "prices", "--existing", "replace", stdin=table("new"))
+    node.terminate()
+    node.wait()
+    site.restart("n3")
+    site.kv("hints", "drain")
+    assert site.values("-b", "prices") == {key: ["new"] for key in KEYS}

@@ -55,7 +55,7 @@ class Store(http.server.BaseHTTPRequestHandler):
             files = {key: body for key, body in files.items() if self.server.unlisted not in key}
         entry = "<Contents><Key>{}</Key><Size>{}</Size><LastModified>2026-01-01T00:00:00Z</LastModified></Contents>"
         entries = [entry.format(key, len(body)) for key, body in sorted(files.items()) if key.startswith(prefix)]
-        return f"<ListBucketResult>{''.join(entries)}</ListBucketResult>".encode()
+        return f"<ListBucketResult>{''.join(entries[: self.server.page_files])}</ListBucketResult>".encode()
 
     def answer(self, status, body, content_type="application/xml"):
         self.send_response(status)
@@ -85,7 +85,7 @@ def store(site):
     """A store with plain HTTP, on a machine without root certificates."""
     with http.server.ThreadingHTTPServer(("127.0.0.1", 0), Store) as server:
         server.files, server.unlisted, server.proxy_answers = {}, None, []
-        server.delete_answers, server.sends_length = [], True
+        server.delete_answers, server.sends_length, server.page_files = [], True, None
         server.fault = lambda *_: None
         threading.Thread(target=server.serve_forever, daemon=True).start()
         (site.dir / "no-certificates").mkdir(exist_ok=True)
@@ -157,7 +157,9 @@ def test_a_proxy_that_answers_for_the_store_is_waited_for(site, store, answer, f
     site.kv("backup", "ls", "s3://backups/kv", exits=3)
 
 
-@pytest.mark.parametrize("answer", [(403, b""), (404, b"<h1>Not Found</h1>", "text/html")])
+@pytest.mark.parametrize(
+    "answer", [(403, b""), (404, b"<h1>Not Found</h1>", "text/html"), (404, b"<h1>Gel\xf6scht</h1>")]
+)
 def test_a_store_or_its_proxy_may_answer_otherwise_for_a_missing_file(site, store, answer):
     store.fault = lambda method, path: answer if method == "GET" and path not in store.files else None
     for _ in range(2):
@@ -382,3 +384,40 @@ def test_a_backup_does_not_skip_the_checks_of_a_manifest_that_reads_as_damaged_a
     answers = [(200, b"")] * 2
     store.fault = lambda _, path: answers.pop() if answers and path.endswith("manifests/1") else None
     site.kv("backup", "create", "s3://backups/kv", "--prefix", "another-scope", exits=7)
+
+
+def test_a_store_may_list_only_its_first_page(site, store):
+    site.kv("backup", "create", "s3://backups/kv")
+    store.page_files = 1
+    assert b"warning" not in site.run(KV, "backup", "create", "s3://backups/kv").stderr
+    site.kv("backup", "create", "s3://backups/kv", "--full")
+    site.kv("backup", "prune", "s3://backups/kv", "--keep-full", 1)
+    assert [path for path in store.files if "kv/1/" in path] == []
+
+
+def test_a_missing_bucket_is_not_a_missing_file(site, store):
+    for _ in range(2):
+        site.kv("backup", "create", "s3://backups/kv", "--full")
+    answer = 404, b"<Error><Code>NoSuchBucket</Code></Error>"
+    store.delete_answers = [answer]
+    site.kv("backup", "prune", "s3://backups/kv", "--keep-full", 1, exits=2)
+    store.fault = lambda _, path: answer if "/data-" in path else None
+    site.kv("backup", "verify", "s3://backups/kv", exits=2)
+
+
+def test_the_first_timeout_is_reported(site, store):
+    stalls = [12]
+    store.fault = lambda _, path: time.sleep(stalls.pop()) if stalls and "/data-" in path else None
+    assert b"Trying again" in site.run(KV, "backup", "create", "s3://backups/kv", AWS_TIMEOUT="11s").stderr
+
+
+def test_a_variable_that_is_not_utf8_is_refused(site, store):
+    said = site.run(
+        KV, "backup", "ls", "s3://backups/kv", exits=2, AWS_WEB_IDENTITY_TOKEN_FILE=os.fsdecode(b"t\xf6ken")
+    )
+    assert b"AWS_WEB_IDENTITY_TOKEN_FILE is not UTF-8" in said.stderr
+
+
+def test_a_key_for_encryption_is_not_ignored(site, store):
+    said = site.run(KV, "backup", "create", "s3://backups/kv", exits=2, AWS_SSE_KMS_KEY_ID="key").stderr
+    assert b"AWS_SERVER_SIDE_ENCRYPTION" in said

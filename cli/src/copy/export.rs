@@ -32,7 +32,7 @@ use crate::keys::in_flight::InFlight;
 use crate::keys::transfer::{deadline, read_quorum};
 use crate::keys::{crdt, get};
 use crate::terminal::args::ConnectionArguments;
-use crate::terminal::encoding::key_text;
+use crate::terminal::encoding::{key_text, quoted};
 use crate::terminal::exit_code::ExitCode;
 use crate::terminal::failure::{Failure, Outcome};
 use crate::terminal::files::{Target, beside, inherit, is_forbidden, replace};
@@ -136,6 +136,10 @@ async fn export(options: &ExportArguments, output: Output) -> Outcome<ExitCode> 
     let is_emptied = keys == 0 && destination.replaces_more_than(bytes);
     let older = destination.persist(is_emptied || !left_out.is_empty()).map_err(unwritable)?;
     progress.end(&format!("{}, {}", units::plural(keys, "key"), units::bytes(bytes)));
+    if keys == 0 && left_out.is_empty() && !options.prefix.is_empty() {
+        let prefix = quoted(options.prefix());
+        output.warn(&format!("no key begins with {prefix}, so the export is empty."));
+    }
     if output.is_json()
         && let Some(path) = file
     {

@@ -26,6 +26,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use clap::{Args, ValueEnum};
 use kvorum_client::Client;
+use kvorum_node::catalog::new_settings;
 use kvorum_protocol::BucketName;
 use kvorum_protocol::limits::{INLINE_VALUE_BYTES, LARGE_VALUE_COPIES, PART_BYTES, PIECE_BYTES};
 use kvorum_protocol::message::Bucket;
@@ -48,7 +49,7 @@ use crate::keys::crdt;
 use crate::keys::in_flight::InFlight;
 use crate::keys::transfer::{deadline, failed};
 use crate::terminal::args::ConnectionArguments;
-use crate::terminal::encoding::{bytes_text, key_text};
+use crate::terminal::encoding::{bytes_text, key_text, quoted};
 use crate::terminal::exit_code::ExitCode;
 use crate::terminal::failure::{Failure, Outcome};
 use crate::terminal::output::{Output, units};
@@ -222,7 +223,11 @@ pub(crate) async fn run(options: &ImportArguments, output: Output) -> Outcome<Ex
     let progress = KeyProgress::begin(output, "Importing", checked.map(|checked| checked.keys));
     let mut import = Import { client, buckets, progress, output, tally };
     let wrong = import.write(keys).await;
-    let Import { progress, tally, .. } = import;
+    let Import { progress, mut tally, .. } = import;
+    if wrong.is_none() && tally.is_empty() && !options.prefix.is_empty() {
+        let prefix = quoted(options.prefix());
+        tally.warn(&format!("no key begins with {prefix}, so nothing was imported"), output);
+    }
     tally.told(wrong, &name, progress, output)
 }
 
@@ -272,6 +277,16 @@ async fn prepare(
                 rule.name()
             );
             return Err(Failure::usage(message));
+        }
+        if find(name).is_none()
+            && let Err(error) = new_settings(name, &bucket.settings, 0)
+        {
+            return Err(Failure::usage(format!(
+                "cannot create bucket {name}: {error}; nothing was written"
+            ))
+            .advise(
+                "Correct its settings in the export's first line, or create it before the import.",
+            ));
         }
     }
     for bucket in &chosen {
@@ -421,6 +436,10 @@ struct Tally {
 }
 
 impl Tally {
+    fn is_empty(&self) -> bool {
+        self.written + self.unchanged + self.kept + self.expired == 0 && self.failures.is_empty()
+    }
+
     /// Reports a warning, unless the validation pass has already done so.
     fn warn(&mut self, warning: &str, output: Output) {
         if self.warnings.iter().all(|known| known != warning) {

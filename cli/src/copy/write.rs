@@ -189,7 +189,10 @@ impl<'a> KeyWrite<'a> {
             MergeRule::LossyLww => Operation::Restore { stamped: stored, expires_at_ms },
             _ => Operation::Join { state: stored },
         };
-        let update = self.bucket.update(self.key.to_bytes(), change).about(value.about.clone());
+        let mut update = self.bucket.update(self.key.to_bytes(), change).about(value.about.clone());
+        if self.target.writes_strictly() {
+            update = update.strict();
+        }
         match update.deadline(self.policy().deadline).send().await {
             Ok(_) => self.has_written = true,
             Err(error) if has_expired(&error) => return Ok(false),
@@ -225,7 +228,11 @@ impl<'a> KeyWrite<'a> {
         complete: impl Fn(PutFromRequest) -> PutFromRequest,
     ) -> Outcome<Put> {
         let Some(source) = bytes.source() else { return Err(self.contended()) };
-        let request = self.bucket.put_from(self.key.to_bytes(), source).about(value.about.clone());
+        let mut request =
+            self.bucket.put_from(self.key.to_bytes(), source).about(value.about.clone());
+        if self.target.writes_strictly() {
+            request = request.strict();
+        }
         let request = match value.expires_at_ms {
             Some(at_ms) => request.expires_at_ms(at_ms),
             None if self.policy().bucket_ttl => request,

@@ -24,6 +24,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use crate::error::{StartError, require, translate};
 use crate::limits;
+use crate::xml::is_forbidden;
 
 /// The bucket for the gateways' own records. S3 cannot name it, because of the underscore.
 pub const STATE_BUCKET: &str = S3_STATE_BUCKETS[0];
@@ -562,10 +563,16 @@ pub(crate) fn from_xml<T: for<'a> xml::Deserialize<'a>>(bytes: &[u8]) -> Option<
     T::deserialize(&mut xml::Deserializer::new(bytes)).ok()
 }
 
+/// Encodes a configuration, unless clients could not read it back.
 pub(crate) fn to_xml(document: &impl xml::Serialize) -> S3Result<Bytes> {
     let mut bytes = Vec::new();
     document
         .serialize(&mut xml::Serializer::new(&mut bytes))
         .map_err(|_| s3_error!(MalformedXML))?;
+    require!(
+        !String::from_utf8_lossy(&bytes).contains(is_forbidden),
+        MalformedXML,
+        "A configuration cannot contain control characters."
+    );
     Ok(bytes.into())
 }

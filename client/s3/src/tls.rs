@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use kvorum_protocol::text;
-use memchr::memmem::find;
+use memchr::memmem::{find, find_iter};
 use rustls::client::verify_server_cert_signed_by_trust_anchor;
 use rustls::pki_types::pem::{self, PemObject};
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, UnixTime};
@@ -35,7 +35,7 @@ impl Tls {
             return Ok(());
         }
         let [chain, key] = self.tried.insert(contents);
-        let chain = parse_chain(chain).map_err(|it| StartError::Pem(chain_file.clone(), it))?;
+        let chain = parse_chain(chain_file, chain)?;
         let key = text::pem(key);
         let unusable = |cause: &str| StartError::File(key_file.clone(), io::Error::other(cause));
         if find(&key, b"BEGIN ENCRYPTED").or_else(|| find(&key, b",ENCRYPTED")).is_some() {
@@ -110,7 +110,20 @@ fn read(path: &Path) -> Result<Vec<u8>, StartError> {
     Err(StartError::File(path.to_owned(), error))
 }
 
-fn parse_chain(bytes: &[u8]) -> Result<Vec<CertificateDer<'static>>, pem::Error> {
-    let chain = CertificateDer::pem_slice_iter(&text::pem(bytes)).collect::<Result<Vec<_>, _>>()?;
-    if chain.is_empty() { Err(pem::Error::NoItemsFound) } else { Ok(chain) }
+fn parse_chain(file: &Path, bytes: &[u8]) -> Result<Vec<CertificateDer<'static>>, StartError> {
+    let text = text::pem(bytes);
+    let chain = CertificateDer::pem_slice_iter(&text).collect::<Result<Vec<_>, _>>();
+    let chain = chain.map_err(|error| StartError::Pem(file.to_owned(), error))?;
+    let Some((_, issuers)) = chain.split_first() else {
+        return Err(StartError::Pem(file.to_owned(), pem::Error::NoItemsFound));
+    };
+    // The PEM parser skips a certificate in DER or with a broken first line, and TLS sends the issuers without parsing them.
+    let has_skipped =
+        text.contains(&0) || find_iter(&text, b"END CERTIFICATE-").count() > chain.len();
+    let is_damaged = |issuer: &CertificateDer| RootCertStore::empty().add(issuer.clone()).is_err();
+    if has_skipped || issuers.iter().any(is_damaged) {
+        let cause = "one of its certificates is damaged, or not in PEM. Join the certificate and its issuers again";
+        return Err(StartError::File(file.to_owned(), io::Error::other(cause)));
+    }
+    Ok(chain)
 }

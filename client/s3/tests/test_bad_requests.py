@@ -13,7 +13,7 @@ import pytest
 from botocore.auth import S3SigV4Auth
 from botocore.awsrequest import AWSRequest
 from botocore.credentials import Credentials
-from harness import KV, MIB, client, code, peak_mib, until
+from harness import KV, MIB, client, code, peak_mib, raw, until
 from urllib3 import encode_multipart_formdata
 
 UNSIGNED_CHUNKS, SIGNED_CHUNKS = "STREAMING-UNSIGNED-PAYLOAD-TRAILER", "STREAMING-AWS4-HMAC-SHA256-PAYLOAD"
@@ -221,3 +221,68 @@ def test_a_put_that_is_not_presigned_takes_no_headers_in_its_query(site, s3, at)
     url = f"{s3.meta.endpoint_url}/{at['Bucket']}/{at['Key']}?x-amz-object-lock-mode=COMPLIANCE"
     assert end(begin(url, signed(site, url, {}), 1), b"x") == "InvalidArgument"
     assert code(s3.get_object, **at) == "NoSuchKey"
+
+
+@pytest.mark.parametrize("damage", ["line", "begin", "der"])
+def test_a_chain_with_a_damaged_issuer_is_refused(site, damage):
+    site.tls()
+    whole = (site.dir / "s3.pem").read_bytes()
+    lines = whole.splitlines(keepends=True)
+    issuer = {
+        "line": b"".join(lines[:2] + lines[3:]),
+        "begin": whole[1:],
+        "der": base64.b64decode(b"".join(lines[1:-1])),
+    }
+    (site.dir / "chain.pem").write_bytes(whole + issuer[damage])
+    assert b"chain.pem" in site.run(KV, "s3", "--tls-cert", "chain.pem", "--tls-key", "s3.key", exits=2).stderr
+
+
+@pytest.mark.parametrize("name", ["cors", "lifecycle"])
+def test_a_parameter_of_a_put_may_have_the_name_of_a_bucket_setting(site, s3, bucket, at, name):
+    assert raw(site, s3, "PUT", f"/{bucket}/key?{name}=1", "hello").status == 200
+    assert s3.get_object(**at)["Body"].read() == b"hello"
+
+
+@pytest.mark.parametrize(
+    ("method", "query", "headers"),
+    [
+        ("DELETE", "?x-amz-version-id=01", {}),
+        ("DELETE", "", {"x-amz-version-id": "01"}),
+        ("DELETE", "", {"x-amz-if-match-last-modified": "Sat, 01 Jan 2000 00:00:00 GMT"}),
+        ("PUT", "?If-None-Match=%2A", {}),
+        ("PUT", "", {"x-amz-copy-source": "{}/other", "x-amz-copy-source-if-matches": '"no"'}),
+    ],
+)
+def test_a_misplaced_version_or_condition_changes_nothing(site, s3, bucket, at, method, query, headers):
+    s3.put_object(**at, Body=b"old")
+    s3.put_object(Bucket=bucket, Key="other")
+    headers = {name: value.format(bucket) for name, value in headers.items()}
+    answer = raw(site, s3, method, f"/{bucket}/key{query}", headers=headers)
+    assert answer.status in (400, 501)
+    assert "as a header" not in answer.text
+    assert s3.get_object(**at)["Body"].read() == b"old"
+
+
+@pytest.mark.parametrize("method", ["GET", "HEAD"])
+def test_an_override_that_is_no_header_is_refused(site, s3, bucket, at, method):
+    s3.put_object(**at)
+    assert raw(site, s3, method, f"/{bucket}/key?response-content-type=a%0Ab").status == 400
+
+
+def test_a_request_for_two_settings_is_refused(site, s3, bucket):
+    assert raw(site, s3, "DELETE", f"/{bucket}?cors&lifecycle").status == 501
+
+
+def test_a_grant_to_a_user_with_the_uri_of_everyone_is_refused(site, s3, bucket, at):
+    s3.put_object(**at)
+    everyone = {"URI": "http://acs.amazonaws.com/groups/global/AllUsers"}
+    for grantee in {"Type": "CanonicalUser"}, {"Type": "Group", "ID": "someone"}:
+        policy = {"Grants": [{"Grantee": grantee | everyone, "Permission": "READ"}]}
+        assert code(s3.put_object_acl, **at, AccessControlPolicy=policy) == "MalformedACLError"
+
+
+def test_a_setting_that_xml_cannot_return_is_refused(s3, bucket, at):
+    rule = {"Status": "Enabled", "Filter": {"Prefix": "data\backup"}, "Expiration": {"Days": 9}}
+    configuration = {"Bucket": bucket, "LifecycleConfiguration": {"Rules": [rule]}}
+    assert code(s3.put_bucket_lifecycle_configuration, **configuration) == "MalformedXML"
+    assert code(s3.put_object, **at, Tagging="name=%EF%BF%BF") == "InvalidTag"

@@ -240,7 +240,10 @@ pub(crate) fn check_deletable(name: &BucketName) -> Result<(), RequestError> {
 }
 
 /// Validates a new bucket, and sets the state that clients cannot choose.
-pub(crate) fn new_settings(
+///
+/// # Errors
+/// The name or a setting is invalid.
+pub fn new_settings(
     name: &BucketName,
     wanted: &BucketSettings,
     created_ms: u64,

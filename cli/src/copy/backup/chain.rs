@@ -291,23 +291,23 @@ impl Chain {
         Ok(files)
     }
 
+    /// Returns the files' total size.
     async fn check_present(
         &self,
         files: &[String],
         present: &BTreeMap<String, u64>,
-    ) -> Outcome<()> {
+    ) -> Outcome<u64> {
+        let mut total = 0;
         for file in files {
-            match present.get(file) {
+            total += match present.get(file) {
                 // A listing may be incomplete, so only a read shows that a file is missing.
-                None => {
-                    self.repository.read(file).await?;
-                }
+                None => self.repository.read_size(file).await?,
                 // An interrupted copy of the repository leaves such files.
                 Some(0) => return Err(self.repository.damaged(file, "is empty or unreadable")),
-                Some(_) => {}
-            }
+                Some(bytes) => *bytes,
+            };
         }
-        Ok(())
+        Ok(total)
     }
 
     /// The size of the files that the chain needs, after checking that they exist. It falls if an interrupted copy has cut one short.
@@ -317,8 +317,7 @@ impl Chain {
         for number in BTreeSet::from_iter(needed.iter().filter_map(|file| backup_of(file))) {
             present.append(&mut self.repository.list(&number.to_string()).await?);
         }
-        self.check_present(&needed, &present).await?;
-        Ok(needed.iter().filter_map(|file| present.get(file)).sum())
+        self.check_present(&needed, &present).await
     }
 
     /// This bucket in the newest backup, unless it has been deleted and created again since.

@@ -53,7 +53,10 @@ impl HttpService for CheckingClient {
         let asks_for_word = !request.headers().contains_key("x-amz-date")
             && (asks_for_token || path.ends_with("security-credentials/"));
         let response = self.0.execute(request).await?;
-        if asks_for_word && response.status().is_success() {
+        if !response.status().is_success() {
+            return with_utf8_body(response).await;
+        }
+        if asks_for_word {
             return with_one_word(response).await;
         }
         let content_type = response.headers().get(CONTENT_TYPE);
@@ -61,7 +64,7 @@ impl HttpService for CheckingClient {
         let lacks_etag = is_read && !response.headers().contains_key(ETAG);
         let lacks_length = is_read && !response.headers().contains_key(CONTENT_LENGTH);
         let needs_body = is_listing || is_delete || may_be_html || lacks_etag || lacks_length;
-        if !response.status().is_success() || !needs_body {
+        if !needs_body {
             return Ok(response);
         }
         // Some stores label all their answers as HTML, so the body decides.
@@ -84,6 +87,13 @@ impl HttpService for CheckingClient {
         parts.headers.insert(CONTENT_LENGTH, body.len().into());
         Ok(HttpResponse::from_parts(parts, body.into()))
     }
+}
+
+/// The library drops the status of an error whose page is not UTF-8.
+async fn with_utf8_body(response: HttpResponse) -> Result<HttpResponse, HttpError> {
+    let (parts, body) = response.into_parts();
+    let text = String::from_utf8_lossy(&body.bytes().await?).into_owned();
+    Ok(HttpResponse::from_parts(parts, text.into_bytes().into()))
 }
 
 /// Checks a metadata service's token or role name. The library puts it into a header or a URL, and panics if it does not fit there.

@@ -81,15 +81,26 @@ pub(super) async fn run(options: &PruneArguments, output: Output) -> Outcome<()>
         verify(repository, newest, &last_copies, output).await?;
     }
     // A higher number belongs to a run that may still be writing.
-    files
-        .retain(|file, _| backup_of(file).is_some_and(|it| it <= newest) && !needed.contains(file));
+    let is_unneeded =
+        |file: &String| backup_of(file).is_some_and(|it| it <= newest) && !needed.contains(file);
+    files.retain(|file, _| is_unneeded(file));
     let step =
         Step::begin(output, if dry_run { "Would prune" } else { "Pruning" }, files.len() as u64);
     if !dry_run {
         if let Some(&last) = pruned.last() {
             repository.mark_pruned(last, files.keys()).await?;
         }
-        remove(repository, files.keys(), newest, &step).await?;
+        // A store without ListObjectsV2 shows only the first page of a listing, so further files appear as these go.
+        let mut listed = files.clone();
+        while !listed.is_empty() {
+            remove(repository, listed.keys(), &step).await?;
+            listed = repository.list_backups().await?;
+            listed.retain(|file, _| is_unneeded(file) && !files.contains_key(file));
+            files.extend(listed.clone());
+        }
+        for number in 1..=newest {
+            repository.remove_leftovers(number);
+        }
     }
     let bytes = files.values().sum();
     step.end(&format!(
@@ -145,16 +156,12 @@ async fn verify(
 async fn remove(
     repository: &Repository,
     files: impl Iterator<Item = &String>,
-    newest: u64,
     step: &Step,
 ) -> Outcome<()> {
     let mut removals =
         stream::iter(files).map(|file| repository.remove(file)).buffer_unordered(REMOVALS);
     while removals.try_next().await?.is_some() {
         step.advance(1);
-    }
-    for number in 1..=newest {
-        repository.remove_leftovers(number);
     }
     Ok(())
 }

@@ -31,7 +31,7 @@ use tokio::task::spawn_blocking;
 use tokio::time::{sleep, timeout};
 
 use crate::copy::backup::credentials::{cause_without_secrets, is_of_credentials};
-use crate::copy::backup::s3::credentials_advice;
+use crate::copy::backup::s3::{authority_advice, credentials_advice};
 use crate::copy::backup::store_error::{
     element_text, is_archived, is_bad_sector, is_damage, is_empty_404, is_full, is_missing,
     is_page_of_proxy, may_pass, root_cause, status_of,
@@ -73,6 +73,11 @@ enum Fetched {
     Missing,
     /// With the cause.
     Unreadable(String),
+}
+
+struct Unpacked {
+    content: Bytes,
+    stored_bytes: u64,
 }
 
 #[derive(Clone)]
@@ -146,7 +151,7 @@ impl Repository {
             format!("cannot {doing} {}/{file}: {}", self.name, cause.trim_end()),
         );
         if cause.contains("UnknownIssuer") {
-            failure.advise("Name the store's certificate authority in SSL_CERT_FILE. AWS_CA_BUNDLE is not read.")
+            failure.advise(authority_advice())
                 .advise("If AWS_ENDPOINT_URL begins with http://, give the HTTPS address that it redirects to.")
         } else if matches!(status_of(error), Some(300..400)) {
             failure.advise("The store redirects this request. Give its final address in AWS_ENDPOINT_URL, and check AWS_REGION.")
@@ -168,6 +173,7 @@ impl Repository {
         &self,
         send: impl Fn() -> F,
     ) -> Result<T, Error> {
+        let began = Instant::now();
         let mut failed_at = None;
         let mut pause = FIRST_PAUSE;
         let mut attempts = 0;
@@ -193,7 +199,7 @@ impl Repository {
             if failing_for >= REPEATS_FOR && attempts >= LEAST_ATTEMPTS {
                 return Err(error);
             }
-            if failing_for >= SILENT_FOR {
+            if began.elapsed() >= SILENT_FOR {
                 self.warn_of_delay(&error);
             }
             sleep(pause).await;
@@ -233,15 +239,21 @@ impl Repository {
             return Ok(());
         }
         let file = "completed/0";
-        let failure =
-            match timeout(PROBE_PATIENCE, self.put(file, Bytes::new(), PutMode::Create)).await {
-                Ok(Ok(()) | Err(Error::AlreadyExists { .. })) => return Ok(()),
-                Ok(Err(error)) => self.failure("write", file, &error),
-                Err(_) => Failure::unavailable(format!(
-                    "cannot write {}/{file}: the store keeps failing",
-                    self.name
-                )),
-            };
+        let create = || timeout(PROBE_PATIENCE, self.put(file, Bytes::new(), PutMode::Create));
+        let mut created = create().await;
+        if created.is_err() {
+            // An ordinary put waits for the end of an outage.
+            self.mark_completed(0).await?;
+            created = create().await;
+        }
+        let failure = match created {
+            Ok(Ok(()) | Err(Error::AlreadyExists { .. })) => return Ok(()),
+            Ok(Err(error)) => self.failure("write", file, &error),
+            Err(_) => Failure::unavailable(format!(
+                "cannot write {}/{file}: the store keeps failing",
+                self.name
+            )),
+        };
         Err(failure.advise("The store must allow puts, also with If-None-Match."))
     }
 
@@ -356,19 +368,28 @@ impl Repository {
 
     /// The content of a file whose checksum is right.
     pub(super) async fn read(&self, file: &str) -> Outcome<Bytes> {
-        let mut content = self.read_once(file).await?;
-        if content.is_none() && self.directory.is_none() {
+        Ok(self.read_checked(file).await?.content)
+    }
+
+    /// The size of an intact file, as a listing would show it.
+    pub(super) async fn read_size(&self, file: &str) -> Outcome<u64> {
+        Ok(self.read_checked(file).await?.stored_bytes)
+    }
+
+    async fn read_checked(&self, file: &str) -> Outcome<Unpacked> {
+        let mut read = self.read_once(file).await?;
+        if read.is_none() && self.directory.is_none() {
             // A proxy may have replaced the answer or cut it off. A successful listing shows that the store itself answers again.
             self.request(|| self.probe())
                 .await
                 .map_err(|error| self.failure("read", file, &error))?;
-            content = self.read_once(file).await?;
+            read = self.read_once(file).await?;
         }
-        content.map(Bytes::from).ok_or_else(|| self.damaged(file, "has a wrong checksum"))
+        read.ok_or_else(|| self.damaged(file, "has a wrong checksum"))
     }
 
     /// `None` if the checksum is wrong.
-    async fn read_once(&self, file: &str) -> Outcome<Option<Vec<u8>>> {
+    async fn read_once(&self, file: &str) -> Outcome<Option<Unpacked>> {
         let failed_reads = AtomicU32::new(0);
         let fetched = match self.request(|| self.fetch(file, &failed_reads)).await {
             Err(error) if self.is_absent(file, &error).await => Fetched::Missing,
@@ -381,7 +402,10 @@ impl Repository {
                 return Err(self.damaged(file, &format!("is unreadable: {cause}")));
             }
         };
-        Ok(spawn_blocking(move || unpack(&packed)).await.expect("decompressing does not panic"))
+        let stored_bytes = packed.len() as u64;
+        let content =
+            spawn_blocking(move || unpack(&packed)).await.expect("decompressing does not panic");
+        Ok(content.map(|content| Unpacked { content: content.into(), stored_bytes }))
     }
 
     /// One attempt to read a file. A listing tells the damage of this file from an outage of the store.

@@ -8,6 +8,8 @@ use object_store::aws::{AmazonS3, AmazonS3Builder, AmazonS3ConfigKey, AwsCredent
 use object_store::path::Path;
 use object_store::prefix::PrefixStore;
 use object_store::{ClientConfigKey, Error, RetryConfig};
+use rustls::pki_types::CertificateDer;
+use rustls::pki_types::pem::{self, PemObject};
 use tokio::time::timeout;
 
 use crate::copy::backup::credentials::{CheckedCredentials, TokenFile, UnusableToken, WORD_BYTES};
@@ -60,15 +62,16 @@ fn is_set(name: &&str) -> bool {
     variable(name).is_some_and(|it| !it.is_empty())
 }
 
+fn setting_of(variable: &str) -> Option<AmazonS3ConfigKey> {
+    variable.to_ascii_lowercase().parse().ok().filter(|_| variable.starts_with("AWS_"))
+}
+
 /// Leaves out empty variables. The library would take them as set, and choose other credentials than those that were checked.
 fn builder_from_variables() -> AmazonS3Builder {
     let mut builder = AmazonS3Builder::new();
     for (name, value) in env::vars_os() {
         let (Some(name), Some(value)) = (name.to_str(), value.to_str()) else { continue };
-        if name.starts_with("AWS_")
-            && !value.is_empty()
-            && let Ok(setting) = name.to_ascii_lowercase().parse()
-        {
+        if let Some(setting) = setting_of(name).filter(|_| !value.is_empty()) {
             builder = builder.with_config(setting, value);
         }
     }
@@ -77,8 +80,10 @@ fn builder_from_variables() -> AmazonS3Builder {
 
 pub(super) async fn open(name: &str, (bucket, path): (&str, &str)) -> Outcome<Repository> {
     check_bucket(name, bucket)?;
+    check_are_text()?;
     check_credentials(name)?;
     check_timeouts()?;
+    check_encryption()?;
     let given = check_urls(name, bucket)?;
     // After a virtual host, the library makes a last slash part of every file's name, and listings then miss the files.
     let endpoint = given.trim_end_matches('/');
@@ -91,6 +96,43 @@ pub(super) async fn open(name: &str, (bucket, path): (&str, &str)) -> Outcome<Re
         }
     }
     Ok(repository)
+}
+
+/// The library takes only text. Without one of their variables, it would choose other credentials than those that were checked.
+fn check_are_text() -> Outcome<()> {
+    for (name, value) in env::vars_os() {
+        let name = name.to_string_lossy();
+        if setting_of(&name).is_some() && value.to_str().is_none() {
+            return Err(Failure::usage(format!("{name} is not UTF-8"))
+                .advise("If it names a file, rename that file or link to it."));
+        }
+    }
+    Ok(())
+}
+
+/// The library ignores a key unless the kind of encryption is set too, and would store the backup unencrypted.
+fn check_encryption() -> Outcome<()> {
+    let keys = ["AWS_SSE_KMS_KEY_ID", "AWS_SSE_CUSTOMER_KEY_BASE64"];
+    match keys.into_iter().find(is_set) {
+        Some(key) if !is_set(&"AWS_SERVER_SIDE_ENCRYPTION") => {
+            Err(Failure::usage(format!("{key} has no effect without AWS_SERVER_SIDE_ENCRYPTION"))
+                .advise("Set that to aws:kms or sse-c, or unset the key."))
+        }
+        _ => Ok(()),
+    }
+}
+
+/// What to do about a store whose issuer is unknown. The library ignores an `SSL_CERT_FILE` that it cannot use.
+pub(super) fn authority_advice() -> String {
+    let Some(file) = env::var_os("SSL_CERT_FILE").filter(|it| !it.is_empty()) else {
+        return "Name the store's certificate authority in SSL_CERT_FILE. AWS_CA_BUNDLE is not read.".into();
+    };
+    let fault = match CertificateDer::from_pem_file(&file) {
+        Ok(_) => "lacks the store's certificate authority".to_owned(),
+        Err(pem::Error::Io(error)) => format!("cannot be read: {error}"),
+        Err(_) => "has no certificate in PEM".to_owned(),
+    };
+    format!("SSL_CERT_FILE names {}, which {fault}.", file.display())
 }
 
 /// The library adds a timeout to the current time, and panics if the sum overflows. It reports other wrong values itself.

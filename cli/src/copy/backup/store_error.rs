@@ -88,7 +88,9 @@ pub(super) fn is_archived(error: &Error) -> bool {
 
 /// Whether the store itself says that a file does not exist.
 pub(super) fn is_missing(error: &Error) -> bool {
-    matches!(error, Error::NotFound { .. }) && !is_page_of_proxy(error)
+    matches!(error, Error::NotFound { .. })
+        && !is_page_of_proxy(error)
+        && !has_code(error, &["NoSuchBucket"])
 }
 
 /// Whether a 404 has a body that is no S3 error. A proxy answers so while it has no route to the store, or if it has its own error pages.

@@ -237,6 +237,12 @@ impl<R: BufRead> Table<R> {
 
     /// The value in a row; `None` when all of its cells are empty.
     fn entry(&mut self, line: u64, row: &[u8]) -> Result<Option<Entry>, String> {
+        if has_unwritten_bytes(row) {
+            return Err(
+                "the row has zero bytes in place of text, so the file is incomplete. Copy it again"
+                    .to_owned(),
+            );
+        }
         let text = str::from_utf8(row).map_err(|_| NOT_UTF8)?;
         if text.trim_start_matches('\u{feff}') == self.header.text {
             return Err("the row repeats the header. Remove it".to_owned());
@@ -286,6 +292,13 @@ impl<R: BufRead> Table<R> {
         }
         if self.blanks == Some(Blanks::Trim) { cell.trimmed() } else { &cell.text }.to_owned()
     }
+}
+
+/// Whether a row ends with a zero byte or has a sector of them, as after a power cut or an unfinished download.
+fn has_unwritten_bytes(row: &[u8]) -> bool {
+    const SECTOR_BYTES: usize = 512;
+    let mut zeros = row.split(|byte| *byte != 0);
+    row.ends_with(&[0]) || row.contains(&0) && zeros.any(|run| run.len() >= SECTOR_BYTES)
 }
 
 #[cfg(test)]
@@ -373,6 +386,15 @@ mod tests {
             assert!(said.starts_with(&format!("line {cause}")), "{said}");
         }
         assert_eq!(read[7..], ["9 shop e=8"]);
+    }
+
+    #[test]
+    fn a_row_with_unwritten_bytes_is_refused() {
+        let hole = [&b"key,value\na,1"[..], &[0; 512], b"2\n"].concat();
+        for file in [&b"key,value\na,1\0\0"[..], &hole] {
+            assert!(read(file)[0].contains("the file is incomplete"), "{:?}", read(file));
+        }
+        assert!(!read(b"key,value\na,1\0x\n")[0].contains("incomplete"));
     }
 
     #[test]

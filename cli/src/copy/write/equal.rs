@@ -193,7 +193,10 @@ impl KeyWrite<'_> {
         let Some(context) = found.context.clone().filter(|it| !it.is_empty()) else {
             return Ok(());
         };
-        let delete = self.bucket.delete(self.key.to_bytes()).context(context);
+        let mut delete = self.bucket.delete(self.key.to_bytes()).context(context);
+        if self.target.writes_strictly() {
+            delete = delete.strict();
+        }
         match delete.deadline(self.policy().deadline).send().await {
             Ok(_) => self.has_written = true,
             // Another write has intervened, which the next read shows.

@@ -54,6 +54,13 @@ impl Target {
         self.policy.existing != Existing::Replace && !is_marker && is_null == puts_null
     }
 
+    /// Whether writes must reach the owners. `replace` repeats a write that its next read does not find, as it would one on a fallback.
+    /// A larger W than that read's quorum is left to the fallbacks too, so that writes are as available as reads.
+    pub(super) fn writes_strictly(&self) -> bool {
+        self.policy.existing == Existing::Replace
+            && self.policy.settings.w.is_none_or(|w| w <= self.read_quorum)
+    }
+
     /// The versions that a read has found in this bucket.
     pub(super) fn found(&self, key: &Key, versions: &[KeyVersion]) -> Vec<Value> {
         let rule = self.policy.settings.rule;

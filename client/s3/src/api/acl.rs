@@ -26,7 +26,7 @@ pub(super) fn requested(call: &Call, policy: Option<AccessControlPolicy>) -> S3R
     // Some clients send the owner's grant beside a canned ACL, which changes nothing.
     let canned = call.header("x-amz-acl").filter(|it| !it.is_empty()).map(|_| public);
     for Grant { grantee, permission } in grants {
-        let grantee = grantee.and_then(|it| it.uri.or(it.id));
+        let grantee = grantee.map(name_of).transpose()?.flatten();
         public = match (grantee.as_deref(), permission.as_ref().map(Permission::as_str)) {
             (Some(OWNER), Some(Permission::FULL_CONTROL)) => public,
             (Some(EVERYONE), Some(Permission::READ)) => public | Rights::READ,
@@ -52,7 +52,20 @@ pub(super) fn requested(call: &Call, policy: Option<AccessControlPolicy>) -> S3R
     Ok(public)
 }
 
-/// The same for the calls that change an ACL. Unlike a put, they have no default.
+/// A grantee's URI or id. A group with a user's type or name may be meant as that user, and must not make anything public.
+fn name_of(grantee: Grantee) -> S3Result<Option<String>> {
+    let given = |text: Option<String>| text.filter(|it| !it.is_empty());
+    let (id, email) = (given(grantee.id), given(grantee.email_address));
+    let Some(uri) = given(grantee.uri) else { return Ok(id) };
+    require!(
+        grantee.type_.as_str() == dto::Type::GROUP && id.is_none() && email.is_none(),
+        MalformedACLError,
+        "A grantee with a URI has the type Group, and neither an ID nor an EmailAddress."
+    );
+    Ok(Some(uri))
+}
+
+/// [`requested`] for the calls that change an ACL. Unlike a put, they have no default.
 fn replacement(call: &Call, policy: Option<AccessControlPolicy>) -> S3Result<Rights> {
     let has_canned_acl = call.header("x-amz-acl").is_some_and(|acl| !acl.is_empty());
     require!(

@@ -12,6 +12,7 @@ use crate::catalog::{from_xml, to_xml};
 use crate::error::{conflict, require, translate};
 use crate::limits;
 use crate::object::{self, OBJECT_TAG};
+use crate::xml::is_forbidden;
 
 /// The tags in an `x-amz-tagging` header.
 pub(super) fn in_header(header: Option<&str>) -> Vec<dto::Tag> {
@@ -52,7 +53,7 @@ pub(super) fn check(tags: &[dto::Tag], most: usize) -> S3Result<()> {
             "A tag has a key of 1 to 128 characters, and a value of up to 256."
         );
         require!(
-            !key.chars().chain(value.chars()).any(char::is_control),
+            !key.chars().chain(value.chars()).any(|it| it.is_control() || is_forbidden(it)),
             InvalidTag,
             "A tag cannot contain control characters."
         );

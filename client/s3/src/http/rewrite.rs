@@ -84,8 +84,12 @@ fn copy_source(source: &HeaderValue) -> HeaderValue {
 /// The kind of XML that the request's body must be. `None` for an object's bytes, and for calls that are not implemented.
 fn document_of(gateway: &Gateway, request: &HttpRequest) -> S3Result<Option<&'static Element>> {
     let query = screen::query(request.uri())?;
+    // Beside a key, the name of a bucket's subresource is an application's own parameter.
+    let has_key = has_key(gateway, request);
     let documents: &[(&str, &Element)] = match *request.method() {
-        Method::POST => &[("delete", &schema::DELETE), ("uploadId", &schema::COMPLETE)],
+        Method::POST if has_key => &[("uploadId", &schema::COMPLETE)],
+        Method::POST => &[("delete", &schema::DELETE)],
+        Method::PUT if has_key => &[("acl", &schema::ACL), ("tagging", &schema::TAGGING)],
         Method::PUT => &[
             ("acl", &schema::ACL),
             ("cors", &schema::CORS),
@@ -98,6 +102,13 @@ fn document_of(gateway: &Gateway, request: &HttpRequest) -> S3Result<Option<&'st
     if let Some((_, root)) = documents.iter().find(|(name, _)| query.contains_key(*name)) {
         return Ok(Some(root));
     }
+    let creates_bucket = request.method() == Method::PUT
+        && !has_key
+        && query.keys().all(|name| screen::is_neutral(name));
+    Ok(creates_bucket.then_some(&schema::CREATE_BUCKET))
+}
+
+fn has_key(gateway: &Gateway, request: &HttpRequest) -> bool {
     let path = percent_decode_str(request.uri().path()).decode_utf8_lossy();
     let is_in_host =
         header(request.headers(), "host").and_then(|it| gateway.bucket_in(it)).is_some();
@@ -106,10 +117,7 @@ fn document_of(gateway: &Gateway, request: &HttpRequest) -> S3Result<Option<&'st
     } else {
         path.splitn(3, '/').nth(2)
     };
-    let creates_bucket = request.method() == Method::PUT
-        && key.is_none_or(str::is_empty)
-        && query.keys().all(|name| screen::is_neutral(name));
-    Ok(creates_bucket.then_some(&schema::CREATE_BUCKET))
+    key.is_some_and(|key| !key.is_empty())
 }
 
 async fn rewrite_document(

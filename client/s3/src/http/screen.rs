@@ -53,11 +53,13 @@ const SIGNATURE_PARAMETERS: [&str; 8] = [
     "X-Amz-SignedHeaders",
 ];
 
-/// How the parameters of S3's writes to an object begin. Ignoring a mistyped one would put a part, tags or an ACL in the object's place.
-const WRITE_PARAMETERS: [&str; 11] = [
+/// How the parameters of S3's writes to an object begin. Ignoring a mistyped one would put a part, tags or an ACL in the object's place,
+/// or drop a condition.
+const WRITE_PARAMETERS: [&str; 12] = [
     "acl",
     "annotation",
     "encryption",
+    "if-",
     "legal",
     "part",
     "rename",
@@ -67,6 +69,10 @@ const WRITE_PARAMETERS: [&str; 11] = [
     "upload",
     "version",
 ];
+
+/// Only answers have this header.
+const VERSION_HEADER: &str = "x-amz-version-id";
+const NAME_THE_VERSION: &str = "Name the version in the query parameter versionId.";
 
 /// Parameters that only the listings of a bucket have.
 const LISTING_PARAMETERS: [&str; 4] = ["list-type", "encoding-type", "versions", "uploads"];
@@ -178,6 +184,7 @@ pub(super) fn check_request(request: &mut HttpRequest) -> S3Result<()> {
 fn check_no_query_headers(query: &Query<'_>, headers: &HeaderMap) -> S3Result<()> {
     for (name, value) in query {
         let lowercase = name.to_ascii_lowercase();
+        require!(lowercase != VERSION_HEADER, InvalidArgument, "{NAME_THE_VERSION}");
         let is_header = lowercase.starts_with("x-amz-") || lowercase == "content-md5";
         if is_header && !SIGNATURE_PARAMETERS.contains(&name.as_ref()) {
             require!(
@@ -291,6 +298,11 @@ pub(super) fn check_call(
             NotImplemented,
             "The query parameter {name} is not implemented for {call}."
         );
+        require!(
+            !name.starts_with("response-") || HeaderValue::try_from(&**value).is_ok(),
+            InvalidArgument,
+            "The query parameter {name} is not a valid header."
+        );
     }
     if call == "ListBuckets" {
         // Clients would take the list of buckets for an empty bucket.
@@ -332,8 +344,12 @@ fn takes_parameter(call: &str, method: &Method, name: &str) -> bool {
         "CompleteMultipartUpload" | "AbortMultipartUpload" => &["uploadId"],
         // Bun adds these to every presigned URL with a type. They concern only a download.
         "PutObject" => &["response-content-type", "response-content-disposition"],
-        "CopyObject" | "CreateBucket" | "DeleteBucket" => &[],
-        _ => &["acl", "cors", "lifecycle", "tagging", "versioning"],
+        "PutBucketAcl" => &["acl"],
+        "PutBucketCors" | "DeleteBucketCors" => &["cors"],
+        "PutBucketLifecycleConfiguration" | "DeleteBucketLifecycle" => &["lifecycle"],
+        "PutBucketTagging" | "DeleteBucketTagging" => &["tagging"],
+        "PutBucketVersioning" => &["versioning"],
+        _ => &[],
     };
     is_neutral(name) || known.contains(&name)
 }
@@ -361,6 +377,16 @@ fn check_is_meant(call: &str, query: &Query<'_>, headers: &HeaderMap) -> S3Resul
             "This {meant} request lacks a parameter, or has an empty key."
         );
     }
+    // Uploads are exempt, because some tools repeat the headers of the object that they have downloaded.
+    if matches!(call, "DeleteObject" | "DeleteObjectTagging" | "PutObjectTagging" | "PutObjectAcl")
+    {
+        require!(
+            header(headers, VERSION_HEADER)
+                .is_none_or(|id| query.get("versionId").is_some_and(|it| it == id)),
+            InvalidArgument,
+            "{NAME_THE_VERSION}"
+        );
+    }
     if matches!(call, "PutObject" | "UploadPart" | "CreateBucket") {
         let is_empty = header(headers, "content-length").is_none_or(|it| it == "0")
             && !headers.contains_key("transfer-encoding");
@@ -378,14 +404,19 @@ fn check_is_meant(call: &str, query: &Query<'_>, headers: &HeaderMap) -> S3Resul
 
 /// A call that ignored one of these would write or delete more than was asked for.
 fn check_conditions_and_ranges(call: &str, is_write: bool, headers: &HeaderMap) -> S3Result<()> {
+    const CONDITION_STARTS: [&str; 3] = ["if-", "x-amz-if-", "x-amz-copy-source-if"];
+    let is_copy = matches!(call, "CopyObject" | "UploadPartCopy");
     for (name, value) in headers {
         let is_known = match name.as_str() {
             "if-match" | "if-none-match" => is_write || call == "CompleteMultipartUpload",
             "x-amz-if-match-size" | "x-amz-if-match-last-modified-time" => call == "DeleteObject",
-            "x-amz-copy-source-if-match" => matches!(call, "CopyObject" | "UploadPartCopy"),
+            "x-amz-copy-source-if-match" => is_copy,
+            "x-amz-copy-source-if-none-match"
+            | "x-amz-copy-source-if-modified-since"
+            | "x-amz-copy-source-if-unmodified-since" => continue,
             "x-amz-copy-source-range" => call == "UploadPartCopy",
             "content-range" => false,
-            other if other.starts_with("if-") => false,
+            other if CONDITION_STARTS.iter().any(|start| other.starts_with(start)) => false,
             _ => continue,
         };
         require!(is_known, NotImplemented, "The header {name} is not implemented for {call}.");
