@@ -45,11 +45,10 @@ use tokio::runtime::{Builder, LocalOptions};
 #[cfg(test)]
 pub(crate) use cluster::gossiped_tokens;
 pub use error::{JoinError, Listener, RunError};
-pub use signals::told_to_stop;
+pub use signals::{NonFatalSignals, told_to_stop};
 pub use storage::directory::GONE_FILE;
 
 use crate::config::Config;
-use crate::runtime::signals::NonFatalSignals;
 
 /// Runs a node until a signal stops it. Shutdown is graceful: the node refuses new requests, answers those in flight, and brings the index
 /// up to date. Relative paths in the settings start from `directory`.

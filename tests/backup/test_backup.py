@@ -1302,3 +1302,27 @@ def test_a_prefix_that_selects_nothing_is_reported(cluster):
     # An unset variable lets the option take the next one as its value.
     for words in ["import", "all.jsonl"], ["export"]:
         assert b"no key begins with" in site.run(KV, *words, "--prefix", "--json").stderr
+
+
+@pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
+def test_an_interrupted_export_leaves_no_file(cluster, number):
+    site = cluster(3)
+    site.kv("bucket", "create", "single", "--n", 1)
+    # The export waits for the keys of this node.
+    site.kill(["n3"])
+    export = site.spawn("env", "--default-signal", KV, "export", "monday", "-b", "single", "--timeout", "60s")
+    until(lambda: list(site.dir.glob(".monday*")))
+    time.sleep(1)
+    export.send_signal(number)
+    assert export.wait() == -number
+    assert list(site.dir.glob("*monday*")) == []
+
+
+def test_a_directory_that_may_not_be_written_refuses_the_backup(cluster):
+    site = cluster(1)
+    site.kv("put", "greeting", "hello")
+    site.kv("backup", "create", "repo")
+    site.run("chmod", "-R", "a-w", "repo")
+    site.callback(site.run, "chmod", "-R", "u+w", "repo")
+    without_override = ["setpriv", "--bounding-set", "-dac_override"] if os.geteuid() == 0 else []
+    site.run(*without_override, KV, "backup", "create", "repo", exits=5)

@@ -10,22 +10,31 @@ from harness import KV, client, metrics, until
 DROP_DATAGRAMS = """
 #define _GNU_SOURCE
 #include <dlfcn.h>
+#include <stdlib.h>
 #include <sys/socket.h>
+#include <unistd.h>
 ssize_t sendmsg(int fd, const struct msghdr *message, int flags) {
   ssize_t (*real)(int, const struct msghdr *, int) = dlsym(RTLD_NEXT, "sendmsg");
-  return message->msg_name ? (ssize_t)message->msg_iov[0].iov_len : real(fd, message, flags);
+  int is_dropped = message->msg_name && access(getenv("CUT_FILE"), F_OK) == 0;
+  return is_dropped ? (ssize_t)message->msg_iov[0].iov_len : real(fd, message, flags);
 }
 """
 
 KEYS = [f"k{number}" for number in range(300)]
 
 
-def start_cut_off(site):
-    """Starts n3 so that it cannot send to its peers, and returns its process."""
+def start_with_cut_file(site):
+    """Starts n3 so that it cannot send to its peers while the file ``cut`` exists. Returns its process."""
     library = site.dir / "cut.so"
     subprocess.run(["cc", "-shared", "-fPIC", "-o", library, "-x", "c", "-"], input=DROP_DATAGRAMS.encode(), check=True)
-    node = site.start_by_hand("n3", LD_PRELOAD=str(library))
+    node = site.start_by_hand("n3", LD_PRELOAD=str(library), CUT_FILE=str(site.dir / "cut"))
     site.callback(node.kill)
+    return node
+
+
+def start_cut_off(site):
+    (site.dir / "cut").touch()
+    node = start_with_cut_file(site)
     until(lambda: b"believed down by n1, n2" in site.run(KV, "status", exits=None).stdout)
     return node
 
@@ -67,6 +76,17 @@ def test_a_mirror_waits_for_a_cut_off_node_that_cannot_check_its_token(cluster):
     assert b"a node of the source does not answer" in source.run(KV, *words).stderr
     start_cut_off(source)
     assert b"node n3 of the source runs, but refuses" in source.run(KV, *words, exits=6).stderr
+
+
+def test_a_mirror_notices_a_partition_before_the_nodes_do(cluster):
+    source, target = cluster(3), cluster(1)
+    words = "mirror", *target.as_target()[:4], "--once", "--timeout", "1s"
+    source.kill(["n3"])
+    start_with_cut_file(source)
+    source.eventually("status")
+    source.eventually(*words)
+    (source.dir / "cut").touch()
+    assert b"n3" in source.run(KV, *words, exits=6).stderr
 
 
 def test_a_mirror_scans_again_once_a_node_of_the_target_is_back(cluster):

@@ -7,6 +7,7 @@ use std::time::Duration;
 use clap::Args;
 use kvorum_client::{Client, Config};
 use kvorum_node::config::{LogConfig, LogFormat};
+use kvorum_node::runtime::NonFatalSignals;
 use kvorum_s3::{Options, SPARE_PIECES, Server, StartError};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use serde_json::{Value, json};
@@ -17,7 +18,7 @@ use crate::terminal::args::{ConnectionArguments, duration};
 use crate::terminal::exit_code::ExitCode;
 use crate::terminal::failure::{Failure, Outcome};
 use crate::terminal::output::Output;
-use crate::terminal::signals::Signals;
+use crate::terminal::signals::{Signals, cannot_watch};
 use crate::terminal::wait_on;
 
 pub(crate) const EXAMPLES: &str = "\
@@ -169,7 +170,9 @@ pub(crate) fn run(options: &S3Arguments, output: Output) -> Outcome<ExitCode> {
         let client =
             connect_with(&options.connection, output, |it: Config| it.spare_pieces(SPARE_PIECES))
                 .await?;
-        let (server, mut signals) = (options.start(&client).await?, Signals::watch()?);
+        let server = options.start(&client).await?;
+        let mut signals = Signals::watch()?.without_hang_up();
+        let non_fatal = NonFatalSignals::watch().map_err(cannot_watch)?;
         let admin: Value = server.options().admin.map(|it| format!("http://{it}")).into();
         match output.is_json() {
             true => output
@@ -180,7 +183,13 @@ pub(crate) fn run(options: &S3Arguments, output: Output) -> Outcome<ExitCode> {
                 endpoint(&server)
             ))?,
         }
-        server.run(signals.first()).await;
+        let stop = async {
+            tokio::select! {
+                () = signals.first() => {}
+                () = non_fatal.terminal_closed() => {}
+            }
+        };
+        server.run(stop).await;
         Ok(ExitCode::Success)
     })
 }

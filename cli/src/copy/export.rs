@@ -38,6 +38,7 @@ use crate::terminal::failure::{Failure, Outcome};
 use crate::terminal::files::{Target, beside, inherit, is_forbidden, replace};
 use crate::terminal::output::{Output, units};
 use crate::terminal::progress::KeyProgress;
+use crate::terminal::signals::{RemovalOnSignal, cannot_watch};
 
 pub(crate) const EXPORT_EXAMPLES: &str = "\
 Examples:
@@ -412,6 +413,8 @@ struct Sink {
     writer: JoinHandle<io::Result<Destination>>,
     can_truncate: bool,
     position: Position,
+    /// It ends with the sink, because the file may then become the only whole copy.
+    _removal: Option<RemovalOnSignal>,
 }
 
 /// How much has been written.
@@ -445,6 +448,12 @@ impl Sink {
             }
         };
         let can_truncate = matches!(destination, Destination::File(..));
+        let removal = match &destination {
+            Destination::File(file, _) => {
+                Some(RemovalOnSignal::of(file.path()).map_err(cannot_watch)?)
+            }
+            _ => None,
+        };
         let (edits, mut taken) = mpsc::channel(LINES_WAITING);
         let writer = std::thread::spawn(move || {
             let mut out = BufWriter::new(destination);
@@ -460,7 +469,7 @@ impl Sink {
             out.flush()?;
             Ok(out.into_parts().0)
         });
-        Ok(Sink { edits, writer, can_truncate, position: Position::default() })
+        Ok(Sink { edits, writer, can_truncate, position: Position::default(), _removal: removal })
     }
 
     async fn line(&mut self, mut line: String) -> Outcome<()> {

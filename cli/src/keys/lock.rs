@@ -31,6 +31,7 @@ use crate::terminal::encoding::{bytes_text, key_text};
 use crate::terminal::exit_code::ExitCode;
 use crate::terminal::failure::{Failure, Outcome};
 use crate::terminal::output::Output;
+use crate::terminal::signals::die_of;
 
 pub(crate) const LOCK_EXAMPLES: &str = "\
 Examples:
@@ -165,7 +166,7 @@ async fn take_lease(
         }
         signal = relay.next_fatal() => {
             abandon(&lease, output).await;
-            caller::die_of(signal.as_raw())
+            die_of(signal.as_raw())
         }
     }
 }

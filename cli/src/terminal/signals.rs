@@ -1,7 +1,13 @@
 //! Catches the signals that ask a command to stop.
 
-use std::fs;
+use std::os::unix::process::CommandExt;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::sync::Arc;
+use std::{fs, io};
 
+use futures_util::StreamExt;
+use futures_util::stream::FuturesUnordered;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
 use crate::terminal::failure::{Failure, Outcome};
@@ -43,6 +49,11 @@ impl Signals {
         })
     }
 
+    /// Leaves SIGHUP to another handler.
+    pub(crate) fn without_hang_up(self) -> Signals {
+        Signals { hang_up: None, ..self }
+    }
+
     /// Waits until any of the signals arrives.
     pub(crate) async fn first(&mut self) {
         tokio::select! {
@@ -64,7 +75,50 @@ async fn receive(signal: Option<&mut Signal>) {
 
 /// Installs a handler for one signal.
 pub(crate) fn watch(kind: SignalKind) -> Outcome<Signal> {
-    signal(kind).map_err(|error| Failure::unavailable(format!("cannot watch signals: {error}")))
+    signal(kind).map_err(cannot_watch)
+}
+
+pub(crate) fn cannot_watch(error: io::Error) -> Failure {
+    Failure::unavailable(format!("cannot watch signals: {error}"))
+}
+
+/// Ends the process by a signal that has a handler here, which only `exec` removes.
+pub(crate) fn die_of(signal: i32) -> ! {
+    let _ = Command::new("/bin/sh")
+        .args(["-c", &format!("ulimit -c 0; kill -{signal} $$; exit {}", 128 + signal)])
+        .exec();
+    std::process::exit(128 + signal)
+}
+
+/// Until this is dropped, SIGINT, SIGTERM and SIGHUP remove a temporary file before they end the process.
+pub(crate) struct RemovalOnSignal {
+    _file: Arc<PathBuf>,
+}
+
+impl RemovalOnSignal {
+    /// A thread of its own waits for the signals, so that they also end a process that is blocked on its disk.
+    pub(crate) fn of(file: &Path) -> io::Result<RemovalOnSignal> {
+        let file = Arc::new(file.to_owned());
+        let to_remove = Arc::downgrade(&file);
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_io().build()?;
+        let mut arrivals = FuturesUnordered::new();
+        for kind in [SignalKind::interrupt(), SignalKind::terminate(), SignalKind::hangup()] {
+            if !is_ignored(kind) {
+                let _entered = runtime.enter();
+                let mut handler = signal(kind)?;
+                arrivals.push(async move { handler.recv().await.map(|()| kind) });
+            }
+        }
+        std::thread::spawn(move || {
+            if let Some(Some(kind)) = runtime.block_on(arrivals.next()) {
+                if let Some(file) = to_remove.upgrade() {
+                    let _ = fs::remove_file(&*file);
+                }
+                die_of(kind.as_raw_value());
+            }
+        });
+        Ok(RemovalOnSignal { _file: file })
+    }
 }
 
 /// Whether the process has inherited that a signal is ignored, as SIGHUP is under `nohup`.

@@ -146,6 +146,15 @@ impl Client {
         self.ask_node(node, Request::Status(Nothing {}), only!(Response::Status)).await
     }
 
+    /// Checks that one node reaches a majority of the members now. Its status shows a partition only after some seconds.
+    ///
+    /// # Errors
+    /// [`OperationError`] when it cannot be reached, does not answer, or has no majority.
+    pub async fn check_majority_of(&self, node: NodeId) -> Result<(), OperationError> {
+        let request = Request::BucketList(Nothing {});
+        self.ask_node(node, request, only!(Response::Buckets)).await.map(drop)
+    }
+
     /// Fetches a diagnostic report from one node. An empty `sections` selects all sections.
     ///
     /// # Errors

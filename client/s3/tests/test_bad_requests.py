@@ -5,6 +5,7 @@ import contextlib
 import http.client
 import re
 import select
+import signal
 import socket
 import zlib
 from urllib.parse import urlsplit
@@ -286,3 +287,10 @@ def test_a_setting_that_xml_cannot_return_is_refused(s3, bucket, at):
     configuration = {"Bucket": bucket, "LifecycleConfiguration": {"Rules": [rule]}}
     assert code(s3.put_bucket_lifecycle_configuration, **configuration) == "MalformedXML"
     assert code(s3.put_object, **at, Tagging="name=%EF%BF%BF") == "InvalidTag"
+
+
+def test_a_gateway_without_a_terminal_outlives_sighup(site, bucket):
+    gateway = site.gateway()
+    gateway["process"].send_signal(signal.SIGHUP)
+    until(lambda: "signal ignored" in (site.dir / "log").read_text())
+    assert code(client(gateway["endpoint"], site.key).head_bucket, Bucket=bucket) is None

@@ -30,23 +30,27 @@ pub async fn told_to_stop() {
 }
 
 /// Handlers for SIGHUP, SIGUSR1 and SIGUSR2.
-pub(super) struct NonFatalSignals {
+#[derive(Debug)]
+pub struct NonFatalSignals {
     hang_up: Signal,
     users: [Signal; 2],
-    /// The node was started from a terminal.
+    /// The process was started from a terminal.
     has_terminal: bool,
 }
 
 impl NonFatalSignals {
     /// Installs the handlers, so that these signals no longer kill the process.
-    pub(super) fn watch() -> io::Result<NonFatalSignals> {
+    ///
+    /// # Errors
+    /// A handler cannot be installed.
+    pub fn watch() -> io::Result<NonFatalSignals> {
         let users = [signal(SignalKind::user_defined1())?, signal(SignalKind::user_defined2())?];
         let hang_up = signal(SignalKind::hangup())?;
         Ok(NonFatalSignals { hang_up, users, has_terminal: is_on_terminal() })
     }
 
-    /// Completes when the node's terminal is closed.
-    pub(super) async fn terminal_closed(mut self) {
+    /// Completes when the process's terminal is closed.
+    pub async fn terminal_closed(mut self) {
         let [user1, user2] = &mut self.users;
         loop {
             let name = tokio::select! {

@@ -33,13 +33,13 @@ use tokio::time::{sleep, timeout};
 use crate::copy::backup::credentials::{cause_without_secrets, is_of_credentials};
 use crate::copy::backup::s3::{authority_advice, credentials_advice};
 use crate::copy::backup::store_error::{
-    element_text, is_archived, is_bad_sector, is_damage, is_empty_404, is_full, is_missing,
+    causes, element_text, is_archived, is_bad_sector, is_damage, is_empty_404, is_full, is_missing,
     is_page_of_proxy, may_pass, root_cause, status_of,
 };
 use crate::copy::directory::warn_of_other_owner;
 use crate::terminal::exit_code::ExitCode;
 use crate::terminal::failure::{Failure, Outcome};
-use crate::terminal::files::is_unsupported;
+use crate::terminal::files::{is_forbidden, is_unsupported};
 use crate::terminal::output::Output;
 
 /// The header of a skippable zstd frame of 16 bytes.
@@ -134,6 +134,9 @@ impl Repository {
             Error::PermissionDenied { .. } | Error::Unauthenticated { .. } => ExitCode::Refused,
             _ if matches!(status_of(error), Some(401 | 403)) => ExitCode::Refused,
             _ if error.to_string().contains("NoSuchBucket") => ExitCode::Usage,
+            _ if self.directory.is_some() => causes(error)
+                .find_map(|it| it.downcast_ref())
+                .map_or(ExitCode::Unavailable, code_of),
             _ => ExitCode::Unavailable,
         };
         if is_of_credentials(error) {
@@ -271,7 +274,7 @@ impl Repository {
         };
         let created = create_file(&directory.join(file), &pack(&content));
         created.map_err(|error| {
-            Failure::unavailable(format!("cannot write {}/{file}: {error}", self.name))
+            Failure::new(code_of(&error), format!("cannot write {}/{file}: {error}", self.name))
         })
     }
 
@@ -494,7 +497,10 @@ impl Repository {
                 list_directory(&directory, &start, &mut files).map(|()| files)
             });
             return walk.await.expect("listing does not panic").map_err(|error| {
-                Failure::unavailable(format!("cannot list {}/{folder}: {error}", self.name))
+                Failure::new(
+                    code_of(&error),
+                    format!("cannot list {}/{folder}: {error}", self.name),
+                )
             });
         }
         let list = || {
@@ -648,6 +654,11 @@ impl Repository {
             clean(root, &number.to_string());
         }
     }
+}
+
+/// A missing right needs an operator. Other errors of a directory may pass.
+fn code_of(error: &io::Error) -> ExitCode {
+    if is_forbidden(error) { ExitCode::Refused } else { ExitCode::Unavailable }
 }
 
 fn folder_of(file: &str) -> &str {

@@ -5,12 +5,13 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
+use futures_util::future::join_all;
 use kvorum_client::Client;
 use kvorum_protocol::message::StatusDone;
 use kvorum_protocol::{BucketName, Key};
 use kvorum_ring::NodeId;
 use tokio::sync::Mutex;
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
 use crate::connect::reports::{Survey, is_cut_off, statuses, values_at_risk};
 use crate::copy::disks::{Disks, LayoutHistory};
@@ -196,7 +197,22 @@ impl Nodes {
         let survey = Survey::of_members(&self.source, PATIENCE).await;
         let absent = survey.statuses.iter().filter(|(_, status)| status.is_none()).count();
         self.absent.store(absent, Ordering::Relaxed);
-        obstacle(&survey, "source", purpose)
+        match obstacle(&survey, "source", purpose) {
+            Some(obstacle) => Some(obstacle),
+            None => self.undetected_partition(&survey).await,
+        }
+    }
+
+    /// Finds a node that has just been cut off. It may have acknowledged a write with W = 1 since.
+    async fn undetected_partition(&self, survey: &Survey) -> Option<String> {
+        let check = async |status: &StatusDone| {
+            let checked = timeout(PATIENCE, self.source.check_majority_of(status.node.node)).await;
+            let name = &status.node.name;
+            let has_majority = matches!(checked, Ok(Ok(())));
+            (!has_majority).then(|| format!("node {name} of the source reaches no majority"))
+        };
+        let statuses = survey.statuses.iter().filter_map(|(_, status)| status.as_ref());
+        join_all(statuses.map(check)).await.into_iter().flatten().next()
     }
 
     /// How many of the source's nodes that check has not covered. Any of them may have started since, and not have caught up yet.

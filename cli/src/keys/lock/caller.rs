@@ -14,6 +14,7 @@ use super::processes;
 use super::relay::Relay;
 use crate::terminal::exit_code::ExitCode;
 use crate::terminal::failure::{Failure, Outcome};
+use crate::terminal::signals::die_of;
 
 /// Tells a process that it is the guard, and its caller's process id.
 pub(super) const CALLER_VARIABLE: &str = "KV_LOCK_CALLER";
@@ -112,11 +113,3 @@ pub(super) fn continue_at_exit(caller: Pid) {
 
 #[cfg(not(target_os = "linux"))]
 pub(super) fn continue_at_exit(_: Pid) {}
-
-/// The signal has a handler here, which only `exec` removes.
-pub(super) fn die_of(signal: i32) -> ! {
-    let _ = Command::new("/bin/sh")
-        .args(["-c", &format!("ulimit -c 0; kill -{signal} $$; exit {}", 128 + signal)])
-        .exec();
-    std::process::exit(128 + signal)
-}

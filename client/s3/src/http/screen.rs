@@ -84,19 +84,23 @@ pub(super) fn query(uri: &Uri) -> S3Result<Query<'_>> {
     let mut query = Query::new();
     let text = uri.query().unwrap_or_default();
     for parameter in text.split('&').filter(|parameter| !is_encoded_text(parameter)) {
-        // S3 has no name with an underscore. Links get such parameters from trackers, in any encoding.
         let name = parameter.split_once('=').map_or(parameter, |(name, _)| name);
-        let is_foreign = name.contains('_') && !is_neutral(name);
-        require!(is_foreign, InvalidURI, "The query is not percent-encoded UTF-8.");
+        require!(is_foreign(name), InvalidURI, "The query is not percent-encoded UTF-8.");
     }
     for (name, value) in form_urlencoded::parse(text.as_bytes()) {
+        let may_repeat = is_foreign(&name);
         require!(
-            query.insert(name, value).is_none(),
+            query.insert(name, value).is_none() || may_repeat,
             InvalidArgument,
             "A query parameter appears twice."
         );
     }
     Ok(query)
+}
+
+/// S3 has no name with an underscore. Links get such parameters from trackers, repeatedly and in any encoding.
+fn is_foreign(name: &str) -> bool {
+    name.contains('_') && !is_neutral(name)
 }
 
 /// The decoders of forms replace invalid bytes, so that a prefix or tag would become another one.
