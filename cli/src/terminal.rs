@@ -1,6 +1,7 @@
 //! What all commands share: common arguments, output, errors, exit codes, signals and the async runtime.
 
 pub(crate) mod args;
+pub(crate) mod closed_output;
 pub(crate) mod encoding;
 pub(crate) mod exit_code;
 pub(crate) mod failure;

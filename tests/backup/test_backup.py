@@ -1326,3 +1326,13 @@ def test_a_directory_that_may_not_be_written_refuses_the_backup(cluster):
     site.callback(site.run, "chmod", "-R", "u+w", "repo")
     without_override = ["setpriv", "--bounding-set", "-dac_override"] if os.geteuid() == 0 else []
     site.run(*without_override, KV, "backup", "create", "repo", exits=5)
+
+
+def test_a_restore_beside_too_many_siblings_advises_a_replacement(cluster):
+    site = cluster(1)
+    site.kv("put", "cart", "saved")
+    site.kv("backup", "create", "repo")
+    site.kv("delete", "cart")
+    for number in range(64):
+        site.kv("put", "cart", number, "--sibling")
+    assert b"--existing replace" in site.run(KV, "restore", "repo", "--existing", "beside", exits=6).stderr

@@ -4,7 +4,10 @@ import json
 import subprocess
 import time
 
-from harness import KV, client, metrics, until
+import pytest
+from harness import KV, client, code, metrics, until
+
+import kvorum
 
 # Nodes talk to each other over UDP, and to these clients over TCP.
 DROP_DATAGRAMS = """
@@ -136,3 +139,56 @@ def test_a_replace_writes_each_value_once_to_an_owner_that_is_cut_off(cluster):
     site.restart("n3")
     site.kv("hints", "drain")
     assert site.values("-b", "prices") == {key: ["new"] for key in KEYS}
+
+
+def test_a_watch_ends_although_a_cut_off_node_still_has_its_bucket(cluster):
+    site = cluster(3)
+    site.kv("bucket", "create", "flags")
+    site.kv("put", "dark", "on", "-b", "flags")
+    site.kill(["n3"])
+    start_with_cut_file(site)
+    site.eventually("status")
+    command = site.spawn(KV, "watch", "-b", "flags", stdout=subprocess.PIPE)
+    command.stdout.readline()
+    watch = site.connect().bucket("flags").watch()
+    next(watch)
+    (site.dir / "cut").touch()
+    site.eventually("bucket", "delete", "flags", "--force", "--yes")
+    assert command.wait(60) == 1
+    with pytest.raises(kvorum.errors.NoSuchBucket):
+        list(watch)
+
+
+def test_a_mirror_repairs_a_target_whose_stale_node_brings_back_a_bucket_and_an_acl(cluster):
+    source, target = cluster(1), cluster(3)
+    ours, theirs = source.s3("--public-acls"), target.s3("--public-acls")
+    ours.create_bucket(Bucket="site", ACL="public-read")
+    source.kv("bucket", "create", "again")
+    source.kv("put", "key", "old", "-b", "again")
+    mirror = source.start("mirror", *target.as_target())["process"]
+
+    def has(bucket, value):
+        return target.run(KV, "get", "key", "-b", bucket, "--strict", exits=None).stdout == value
+
+    def is_public():
+        return code(theirs.get_bucket_acl, Bucket="site") or len(theirs.get_bucket_acl(Bucket="site")["Grants"]) > 1
+
+    until(lambda: has("again", b"old") and is_public() is True)
+    target.eventually("repair", "--node", "n3")
+    target.kill(["n3"])
+    ours.put_bucket_acl(Bucket="site", ACL="private")
+    source.kv("put", "key", "private", "-b", "site")
+    source.kv("bucket", "delete", "again", "--force", "--yes")
+    source.kv("bucket", "create", "again")
+    source.kv("put", "key", "new", "-b", "again")
+    until(lambda: has("again", b"new") and has("site", b"private"))
+
+    target.kill(["n1", "n2"])
+    for name in "n1", "n2":
+        target.wipe(name, metadata=True)
+    for name in "n3", "n1", "n2":
+        target.start_by_hand(name)
+    until(lambda: has("site", b"private"), 120)
+    assert is_public() is not True
+    until(lambda: has("again", b"new"), 120)
+    assert mirror.poll() is None

@@ -90,3 +90,11 @@ def test_a_key_that_a_killed_watch_has_printed_is_reported_as_deleted(cluster):
     assert events(site.kv(*watch, "--once", "--json")) == [("brief", [])]
     assert site.kv(*watch, "--once") == b""
     assert [file.name for file in site.dir.glob("*state*")] == ["state"]
+
+
+def test_a_closed_output_takes_no_events_and_no_export(cluster):
+    site = cluster(1)
+    site.kv("put", "dark", "on")
+    for command in "watch --once --state state", "export":
+        site.run("sh", "-c", f'"$0" {command} >&-', KV, exits=6)
+    assert b"dark" in site.kv("watch", "--once", "--state", "state")

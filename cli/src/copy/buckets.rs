@@ -44,16 +44,24 @@ pub(super) fn refusal_of_s3_state(state: &Bucket) -> Failure {
 
 /// Like [`show`], but refuses a bucket with another merge rule.
 pub(super) async fn find(target: &Client, wanted: &Bucket) -> Outcome<Option<Bucket>> {
-    let Bucket { name, settings } = wanted;
-    match show(target, name).await? {
-        Some(found) if found.settings.rule != settings.rule => Err(Failure::usage(format!(
-            "the target's bucket {name} has the merge rule {}, but these keys need {}",
-            found.settings.rule.name(),
-            settings.rule.name()
-        ))
-        .advise("Delete that bucket, or choose other buckets with --bucket.")),
-        found => Ok(found),
+    let found = show(target, &wanted.name).await?;
+    if let Some(found) = &found {
+        check_rule(found, wanted)?;
     }
+    Ok(found)
+}
+
+pub(super) fn check_rule(found: &Bucket, wanted: &Bucket) -> Outcome<()> {
+    if found.settings.rule == wanted.settings.rule {
+        return Ok(());
+    }
+    Err(Failure::usage(format!(
+        "the target's bucket {} has the merge rule {}, but these keys need {}",
+        wanted.name,
+        found.settings.rule.name(),
+        wanted.settings.rule.name()
+    ))
+    .advise("Delete that bucket, or choose other buckets with --bucket."))
 }
 
 /// R and W for a cluster of this size. Every request would fail with a quorum that a smaller cluster cannot reach.

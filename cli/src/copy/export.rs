@@ -32,6 +32,7 @@ use crate::keys::in_flight::InFlight;
 use crate::keys::transfer::{deadline, read_quorum};
 use crate::keys::{crdt, get};
 use crate::terminal::args::ConnectionArguments;
+use crate::terminal::closed_output;
 use crate::terminal::encoding::{key_text, quoted};
 use crate::terminal::exit_code::ExitCode;
 use crate::terminal::failure::{Failure, Outcome};
@@ -442,7 +443,10 @@ enum Destination {
 impl Sink {
     fn open(path: Option<&Path>) -> Outcome<Sink> {
         let destination = match path {
-            None => Destination::Stdout,
+            None => {
+                closed_output::check()?;
+                Destination::Stdout
+            }
             Some(path) => {
                 Destination::open(path).map_err(|error| Failure::file("write", path, &error))?
             }

@@ -19,6 +19,7 @@ use tokio::time::{Instant, sleep_until};
 use crate::connect::{connect, explain};
 use crate::keys::{crdt, get};
 use crate::terminal::args::{ConnectionArguments, DEFAULT_BUCKET};
+use crate::terminal::closed_output;
 use crate::terminal::encoding::{base64, from_base64, inert, key_json, key_text};
 use crate::terminal::exit_code::ExitCode;
 use crate::terminal::failure::{Failure, Outcome};
@@ -105,6 +106,7 @@ pub(crate) fn run(options: &WatchArguments, output: Output) -> Outcome<ExitCode>
 }
 
 async fn follow(options: &WatchArguments, output: Output) -> Outcome<ExitCode> {
+    closed_output::check()?;
     let (mut state, origin) = options.load()?;
     let mut journal = options.open_journal(&mut state)?;
     let client = connect(&options.connection, output).await?;

@@ -196,13 +196,19 @@ impl Changes {
             || self.shared.began.elapsed() > limits::CONNECT_PATIENCE
     }
 
-    /// Why no node can be polled, if that is so.
+    /// Why no node can be polled, or why a majority refuses for good. A node that is cut off still serves a deleted bucket or a revoked token.
     pub fn error(&self) -> Option<OperationError> {
-        let errors: Option<Vec<_>> = lock(&self.shared.errors).values().cloned().collect();
-        errors
-            .filter(|_| self.has_positions())?
-            .into_iter()
-            .max_by_key(|error| self.is_ended_by(error))
+        if !self.has_positions() {
+            return None;
+        }
+        let members = self.shared.bucket.client.topology().nodes.len();
+        let polls = lock(&self.shared.errors);
+        let errors = || polls.values().flatten();
+        let refusals = errors().filter(|error| self.is_ended_by(error)).count();
+        if errors().count() < polls.len() && refusals * 2 <= members {
+            return None;
+        }
+        errors().max_by_key(|error| self.is_ended_by(error)).cloned()
     }
 
     /// Whether to give up after this error of a poll or a read.

@@ -652,12 +652,16 @@ impl Tally {
         output: Output,
     ) -> Outcome<ExitCode> {
         if let Some(last) = self.failures.last() {
-            let again = if options.existing.is_some() { "" } else { " with --existing replace" };
-            let stopped = Failure::new(
-                ExitCode::Unknown,
-                format!("The restore is incomplete. Run it again{again}."),
-            );
             let has_damage = self.failures.iter().any(|it| it.code() == ExitCode::Damaged);
+            let next = match options.existing {
+                None => "Run it again with --existing replace.",
+                Some(Existing::Keep | Existing::Beside) if !has_damage => {
+                    "If a key has no room for the backup's values beside its own, restore it with --existing replace --prefix KEY, or with --into."
+                }
+                Some(_) => "Run it again.",
+            };
+            let stopped =
+                Failure::new(ExitCode::Unknown, format!("The restore is incomplete. {next}"));
             let on_damage =
                 "If the cluster has corrupt keys, first follow the advice of kv repair ls.";
             return Err(stopped

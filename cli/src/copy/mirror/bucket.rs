@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
+use bytes::Bytes;
 use futures_util::future::join;
 use kvorum_client::changes::Changes;
 use kvorum_protocol::message::{Bucket, KeyState, KeyVersion, KeyVersions};
@@ -15,6 +16,7 @@ use tokio::task::JoinSet;
 use tokio::time::sleep;
 
 use crate::connect::explain;
+use crate::copy::buckets::s3_configuration;
 use crate::copy::disks::{Copies, Disks, Loss};
 use crate::copy::mirror::Mirror;
 use crate::copy::mirror::configuration::TargetConfiguration;
@@ -413,14 +415,32 @@ impl BucketMirror {
         let exists = |state: &Outcome<KeyState>| state.as_ref().is_ok_and(|it| it.digest != ABSENT);
         if !self.only_compares
             && states.iter().any(exists)
-            && let Err(failure) =
-                self.configuration.check(&self.source.client, &self.source_bucket).await
+            && let Err(failure) = self.check_configuration().await
         {
             for state in states.iter_mut().filter(|state| exists(state)) {
                 *state = Err(failure.clone());
             }
         }
         states
+    }
+
+    async fn check_configuration(&self) -> Outcome<()> {
+        let began = Instant::now();
+        let target = &self.copier.target;
+        let bucket =
+            Bucket { name: self.source_bucket.name.clone(), settings: target.settings().clone() };
+        let found = match s3_configuration(&target.range.client, &bucket).await {
+            Ok(found) => found.unwrap_or_default(),
+            Err(failure) => {
+                // A bucket may outlive more failed nodes than its configuration. Without a loss, that is as the mirror last saw it.
+                let disks = self.nodes.target_disks_quickly(began).await;
+                if self.target_guard.loss(&disks) == Loss::Possible {
+                    return Err(Failure::unavailable(failure.message()));
+                }
+                Bytes::new()
+            }
+        };
+        self.configuration.check(&self.source.client, &self.source_bucket, &found).await
     }
 
     async fn next_step(

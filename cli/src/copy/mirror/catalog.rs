@@ -117,8 +117,9 @@ impl Mirror<'_> {
         for (source, checked) in wanted.iter().zip(&found) {
             let Err(failure) = checked else { continue };
             // A bucket that has never passed the check may be the one to show that source and target are swapped.
-            let may_be_left_out =
-                TEMPORARY.contains(&failure.code()) && self.state.knows(&source.name);
+            // A running mirror still ends the ACLs and rules of the other buckets before it stops.
+            let may_wait = TEMPORARY.contains(&failure.code()) || !self.tasks.borrow().is_empty();
+            let may_be_left_out = may_wait && self.state.knows(&source.name);
             if !may_be_left_out {
                 return Err(failure.clone());
             }
@@ -138,6 +139,7 @@ impl Mirror<'_> {
         }
         self.confirm_deletions(&wanted).await?;
         let mut outcome = Ok(());
+        let mut refusal = Ok(());
         for ((source, pinned), found) in wanted.iter().zip(&pinned).zip(found) {
             let followed = match found {
                 Ok(found) => self.follow_bucket(source, pinned, found, &disks).await,
@@ -146,9 +148,10 @@ impl Mirror<'_> {
             match followed {
                 // One bucket's failure must not hold up the others.
                 Err(failure) if TEMPORARY.contains(&failure.code()) => outcome = Err(failure),
-                followed => followed?,
+                followed => refusal = refusal.and(followed),
             }
         }
+        refusal?;
         for task in self.tasks.borrow().values() {
             task.bucket.observe_disks(&disks, &target_disks)?;
         }
@@ -352,11 +355,15 @@ impl Mirror<'_> {
 
     async fn check_bucket(&self, wanted: &Bucket, pinned: &BucketName) -> Outcome<InTarget> {
         let is_replaced = self.state.is_replaced(pinned)?;
-        let found = match is_replaced {
-            true => buckets::show(&self.target, &wanted.name).await?,
-            false => buckets::find(&self.target, wanted).await?,
+        let Some(found) = buckets::show(&self.target, &wanted.name).await? else {
+            return Ok(InTarget::Nothing);
         };
-        let Some(found) = found else { return Ok(InTarget::Nothing) };
+        if !self.options.overwrite && self.state.precedes_copy(&pinned_name(&found))? {
+            return self.check_outdated(found).await;
+        }
+        if !is_replaced {
+            buckets::check_rule(&found, wanted)?;
+        }
         if !self.options.overwrite
             && !self.state.is_copy(&pinned_name(&found))?
             && !Mirror::range(&self.target, &wanted.name).is_empty().await?

@@ -49,15 +49,22 @@ impl TargetConfiguration {
     }
 
     /// Succeeds once keys may be written. Call it after reading them, so that it sees every change of the source's configuration that has
-    /// preceded them.
-    pub(super) async fn check(&self, source: &Client, bucket: &Bucket) -> Outcome<()> {
+    /// preceded them. `found` is the target's as it was just read: a loss of disks can bring an earlier one back.
+    pub(super) async fn check(
+        &self,
+        source: &Client,
+        bucket: &Bucket,
+        found: &[u8],
+    ) -> Outcome<()> {
         let stored = self.known().stored.clone();
-        let has_rules_or_acl = ends_rules_or_acl(&stored, &[]);
+        let ends_any =
+            |wanted: &[u8]| ends_rules_or_acl(&stored, wanted) || ends_rules_or_acl(found, wanted);
+        let has_rules_or_acl = ends_any(&[]);
         if has_rules_or_acl {
             // A corrupt configuration must not count as a corrupt key.
             let wanted = s3_configuration(source, bucket).await;
             let wanted = wanted.map_err(|failure| Failure::unavailable(failure.message()))?;
-            if wanted.is_some_and(|wanted| ends_rules_or_acl(&stored, &wanted)) {
+            if wanted.is_some_and(|wanted| ends_any(&wanted)) {
                 return Err(Failure::unavailable(format!(
                     "the keys of bucket {} wait until its old ACL or lifecycle rules are removed in the target",
                     bucket.name

@@ -111,6 +111,13 @@ impl State {
         Ok(self.knows(&target.plain()) && saved.is_none_or(|it| it == generation_text(target)))
     }
 
+    /// Whether this bucket of the target is older than the one that was mirrored to. A loss of disks can bring back a deleted bucket.
+    pub(super) fn precedes_copy(&self, target: &BucketName) -> Outcome<bool> {
+        let saved = read_state(&self.generation_path(target).with_extension("target"))?;
+        let generation = saved.and_then(|it| serde_json::from_slice::<u64>(&it).ok());
+        Ok(generation.is_some_and(|copy| target.generation().unwrap_or(0) < copy))
+    }
+
     /// Records the generations of two pinned names as those of a bucket and its copy.
     pub(super) fn save_generations(&self, source: &BucketName, target: &BucketName) -> Outcome<()> {
         let path = self.generation_path(source);

@@ -45,6 +45,10 @@ impl Target {
         Target { range, policy, read_quorum, can_insert: AtomicBool::new(false), large_values }
     }
 
+    pub(crate) fn settings(&self) -> &BucketSettings {
+        &self.policy.settings
+    }
+
     /// Whether a version must be added by a conditional put, so that it does not replace another client's write.
     ///
     /// Only an ordinary put can have a condition. It makes the null version unless versioning is enabled. A version of the other kind needs

@@ -225,8 +225,11 @@ class Feed:
                     if page.has_more:
                         next_round = now()
                 with self._retrying("poll"):
-                    if members <= failures.keys():
-                        raise max((failures[node] for node in members), key=self._is_ended_by)
+                    failed = [failures[node] for node in members & failures.keys()]
+                    # A node that is cut off still serves a deleted bucket or a revoked token.
+                    is_refused = sum(map(self._is_ended_by, failed)) * 2 > len(members)
+                    if is_refused or len(failed) == len(members):
+                        raise max(failed, key=self._is_ended_by)
                 self._has_positions = members <= positions.keys() | failures.keys()
                 self._progress.set()
                 await asyncio.sleep(next_round - now())
