@@ -174,7 +174,7 @@ def test_a_mirror_repairs_a_target_whose_stale_node_brings_back_a_bucket_and_an_
         return code(theirs.get_bucket_acl, Bucket="site") or len(theirs.get_bucket_acl(Bucket="site")["Grants"]) > 1
 
     until(lambda: has("again", b"old") and is_public() is True)
-    target.eventually("repair", "--node", "n3")
+    target.eventually("repair", "node", "n3")
     target.kill(["n3"])
     ours.put_bucket_acl(Bucket="site", ACL="private")
     source.kv("put", "key", "private", "-b", "site")

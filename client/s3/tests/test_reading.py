@@ -263,7 +263,9 @@ def test_a_download_reads_dates_in_utc_and_ignores_the_parameters_of_trackers(si
     since = {"If-Unmodified-Since": "Sat, 01 Jan 2000 00:00:00 UTC"}
     assert raw(site, s3, "GET", f"/{bucket}/key", "", since).status == 412
     # An unsigned request is denied only after its query has been accepted.
-    for query, status in ("utm_campaign=%E9", 403), ("utm_source=a&utm_source=b", 403), ("versionId=%E9", 400):
+    accepted = ["utm_campaign=%E9", "v=%E9", "utm_source=a&utm_source=b"]
+    for query in *accepted, "versionId=%E9", "pre%66ix=%E9", "response-content-disposition=%E9":
+        status = 403 if query in accepted else 400
         with pytest.raises(urllib.error.HTTPError) as refused:
             urllib.request.urlopen(f"{s3.meta.endpoint_url}/{bucket}/key?{query}")
         assert refused.value.code == status

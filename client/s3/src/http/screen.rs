@@ -84,11 +84,12 @@ pub(super) fn query(uri: &Uri) -> S3Result<Query<'_>> {
     let mut query = Query::new();
     let text = uri.query().unwrap_or_default();
     for parameter in text.split('&').filter(|parameter| !is_encoded_text(parameter)) {
-        let name = parameter.split_once('=').map_or(parameter, |(name, _)| name);
-        require!(is_foreign(name), InvalidURI, "The query is not percent-encoded UTF-8.");
+        let is_used = form_urlencoded::parse(parameter.as_bytes()).any(|(name, _)| is_text(&name));
+        require!(!is_used, InvalidURI, "The query is not percent-encoded UTF-8.");
     }
     for (name, value) in form_urlencoded::parse(text.as_bytes()) {
-        let may_repeat = is_foreign(&name);
+        // S3 has no name with an underscore. Trackers add such parameters to links, also repeatedly.
+        let may_repeat = name.contains('_') && !is_neutral(&name);
         require!(
             query.insert(name, value).is_none() || may_repeat,
             InvalidArgument,
@@ -98,9 +99,10 @@ pub(super) fn query(uri: &Uri) -> S3Result<Query<'_>> {
     Ok(query)
 }
 
-/// S3 has no name with an underscore. Links get such parameters from trackers, repeatedly and in any encoding.
-fn is_foreign(name: &str) -> bool {
-    name.contains('_') && !is_neutral(name)
+/// Whether S3 uses the text of this parameter. Links get others from applications and trackers, in any encoding.
+fn is_text(name: &str) -> bool {
+    const ENDS: [&str; 7] = ["prefix", "delimiter", "marker", "-token", "-after", "-region", "Id"];
+    is_neutral(name) || name.starts_with("response-") || ENDS.iter().any(|end| name.ends_with(end))
 }
 
 /// The decoders of forms replace invalid bytes, so that a prefix or tag would become another one.
