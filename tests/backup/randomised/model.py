@@ -93,6 +93,10 @@ class Backup:
     def keys(self):
         return {(name, key) for name, key, _ in versions_of(self.buckets)}
 
+    def keys_with_values(self):
+        """Without those that have only delete markers."""
+        return {(name, key) for name, key, it in versions_of(self.buckets) if it.size}
+
 
 @dataclass
 class Repository:
@@ -127,7 +131,7 @@ class Repository:
 
     def looks_lost(self, backup, replaced_disks):
         """Whether this backup must be refused, because the cluster seems to have lost its data."""
-        before, now = self.backups[-1].keys(), backup.keys()
+        before, now = self.backups[-1].keys_with_values(), backup.keys_with_values()
         is_emptied = not before & now and len(before) >= max(10, 10 * len(now))
         return is_emptied or (replaced_disks >= 2 and len(before - now) * 2 > len(before))
 
