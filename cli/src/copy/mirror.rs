@@ -285,16 +285,17 @@ impl Mirror<'_> {
 
     /// Once all its nodes are in sync, the scans that have begun earlier are repeated.
     async fn target_obstacle(&self, purpose: Purpose) -> Option<String> {
-        if purpose == Purpose::Drain
-            && !self.awaits_target.get()
-            && self.nodes.is_target_divided().await
-        {
+        if purpose == Purpose::Scan && !self.awaits_target.get() {
+            return None;
+        }
+        let survey = self.nodes.survey_target().await;
+        if purpose == Purpose::Drain && nodes::down_node(&survey.statuses).is_some() {
             self.awaits_target.set(true);
         }
         if !self.awaits_target.get() {
             return None;
         }
-        let obstacle = self.nodes.target_obstacle(purpose).await;
+        let obstacle = nodes::target_obstacle(&survey, purpose);
         if obstacle.is_none() && purpose == Purpose::Drain {
             self.awaits_target.set(false);
             self.tasks.borrow().values().for_each(Task::repeat_scan);

@@ -217,6 +217,8 @@ struct Known {
     newest: Arc<Topology>,
     since: Instant,
     reading: Reading,
+    /// Whether the node's release reports cluster time.
+    can_report_time: bool,
     /// The transport for all nodes: plaintext if the seed was reached that way, otherwise the seed's explicit scheme, if any.
     transport: Option<Transport>,
 }
@@ -305,15 +307,15 @@ impl Client {
         self.shared.clock.now_us() / 1_000
     }
 
-    /// Asks for cluster time, unless it is known. Returns false if [`Client::time_ms`] is still only this machine's time: too few nodes
-    /// have met since they started, or they are too old to report it.
+    /// Asks for cluster time, unless it is known. Returns false while too few nodes have met since they started, so that a later call may
+    /// correct [`Client::time_ms`]. Nodes of earlier releases never report the time, so with them this machine's time is final.
     pub async fn confirm_time(&self) -> bool {
         if !self.shared.clock.is_known()
             && let Err(error) = self.shared.refetch().await
         {
             tracing::debug!(%error, "the topology refresh failed");
         }
-        self.shared.clock.is_known()
+        self.shared.clock.is_known() || !self.shared.known().can_report_time
     }
 
     /// A fresh operation id, with cluster time.
@@ -604,7 +606,10 @@ async fn fetch(
         _ => seed.transport,
     };
     let topology = Arc::new(Topology::from_wire(told, buckets)?);
-    Ok(Known { newest: Arc::clone(&topology), topology, since: Instant::now(), reading, transport })
+    // Cluster time came with the same release as the catalog.
+    let can_report_time = connection.knows(Features::CATALOG);
+    let newest = Arc::clone(&topology);
+    Ok(Known { topology, newest, since: Instant::now(), reading, can_report_time, transport })
 }
 
 fn not_fetched(answer: Result<Response, NoAnswer>) -> NotFetched {

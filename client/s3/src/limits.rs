@@ -12,6 +12,9 @@ pub(crate) const ADMIN_WITHIN: Duration = Duration::from_secs(5);
 /// How often the nodes are asked for cluster time until they know it.
 pub(crate) const CONFIRM_TIME_EVERY: Duration = Duration::from_secs(1);
 
+/// How long cluster time may stay unknown before the gateway warns.
+pub(crate) const CONFIRM_TIME_PATIENCE: Duration = Duration::from_secs(60);
+
 /// A connection's read buffer, which also bounds a request's headers. A smaller one costs more system calls in a large put.
 pub(crate) const BUFFER_BYTES: usize = 256 << 10;
 

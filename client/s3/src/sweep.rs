@@ -12,7 +12,7 @@ use kvorum_protocol::message::{KeyVersion, KeyVersions};
 use kvorum_protocol::{RequestError, VersionEdit};
 use s3s::S3Result;
 use s3s::dto::LifecycleRule;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 use crate::api::lifecycle::{due_ms, enabled, expires_ms, filter, selects};
 use crate::api::list::Scan;
@@ -24,7 +24,15 @@ use crate::{Gateway, limits, object};
 pub(crate) async fn run(gateway: Arc<Gateway>) {
     let day = gateway.options.lifecycle_day;
     // This machine's clock may be wrong, and must not expire objects. Puts need the time too, so it is asked for at once.
+    let warn_at = Instant::now() + limits::CONFIRM_TIME_PATIENCE;
+    let mut has_warned = false;
     while !gateway.catalog.client.confirm_time().await {
+        if !has_warned && Instant::now() >= warn_at {
+            tracing::warn!(
+                "lifecycle rules wait until the nodes agree on the time; kv status names the cause"
+            );
+            has_warned = true;
+        }
         sleep(limits::CONFIRM_TIME_EVERY).await;
     }
     // Gateways that start together should not sweep together.

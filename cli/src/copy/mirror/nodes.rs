@@ -141,12 +141,25 @@ fn obstacle(survey: &Survey, cluster: &str, purpose: Purpose) -> Option<String> 
 
 /// A node that is down may have writes or hints that the others know nothing of.
 fn missing_target_node(answers: &[(NodeId, Option<StatusDone>)]) -> Option<String> {
-    let statuses = Vec::from_iter(answers.iter().filter_map(|(_, status)| status.as_ref()));
-    if statuses.is_empty() {
+    if answers.iter().all(|(_, status)| status.is_none()) {
         return Some("no node of the target reports its status".to_owned());
     }
-    let down = statuses.iter().flat_map(|status| &status.peers).find(|peer| !peer.up)?;
-    Some(format!("node {} of the target is down", down.name))
+    Some(format!("node {} of the target is down", down_node(answers)?))
+}
+
+/// The name of a node that is down or cut off, as any other sees it.
+pub(super) fn down_node(answers: &[(NodeId, Option<StatusDone>)]) -> Option<&str> {
+    let statuses = answers.iter().filter_map(|(_, status)| status.as_ref());
+    let down = statuses.flat_map(|status| &status.peers).find(|peer| !peer.up)?;
+    Some(&down.name)
+}
+
+/// Why a scan could miss one of the target's own writes, which would later replace the source's value.
+pub(super) fn target_obstacle(survey: &Survey, purpose: Purpose) -> Option<String> {
+    obstacle(survey, "target", purpose).or_else(|| match purpose {
+        Purpose::Drain => missing_target_node(&survey.statuses),
+        Purpose::Scan => None,
+    })
 }
 
 impl Nodes {
@@ -220,20 +233,8 @@ impl Nodes {
         self.absent.load(Ordering::Relaxed)
     }
 
-    /// Why a scan could miss one of the target's own writes, which would later replace the source's value.
-    pub(super) async fn target_obstacle(&self, purpose: Purpose) -> Option<String> {
-        let survey = Survey::of_members(&self.target, PATIENCE).await;
-        obstacle(&survey, "target", purpose).or_else(|| match purpose {
-            Purpose::Drain => missing_target_node(&survey.statuses),
-            Purpose::Scan => None,
-        })
-    }
-
-    /// Whether a node of the target is down or cut off, as any other sees it.
-    pub(super) async fn is_target_divided(&self) -> bool {
-        let answers = statuses(&self.target, PATIENCE).await;
-        let statuses = answers.iter().filter_map(|(_, status)| status.as_ref());
-        statuses.flat_map(|status| &status.peers).any(|peer| !peer.up)
+    pub(super) async fn survey_target(&self) -> Survey {
+        Survey::of_members(&self.target, PATIENCE).await
     }
 
     pub(super) async fn target_disks(&self, since: Instant) -> Disks {

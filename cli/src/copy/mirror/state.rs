@@ -102,27 +102,32 @@ impl State {
     /// Whether the target has a copy of another generation of this bucket. The name is a pinned one.
     pub(super) fn is_replaced(&self, bucket: &BucketName) -> Outcome<bool> {
         let saved = read_json::<u64>(&self.generation_path(bucket))?;
-        Ok(saved.is_some_and(|saved| saved != bucket.generation().unwrap_or(0)))
+        Ok(saved.is_some_and(|saved| saved != generation(bucket)))
     }
 
     /// Whether this bucket of the target is the one that was mirrored to, and no later one of its name. The name is a pinned one.
     pub(super) fn is_copy(&self, target: &BucketName) -> Outcome<bool> {
-        let saved = read_state(&self.generation_path(target).with_extension("target"))?;
-        Ok(self.knows(&target.plain()) && saved.is_none_or(|it| it == generation_text(target)))
+        let copy = self.generation_of_copy(target)?;
+        Ok(self.knows(&target.plain()) && copy.is_none_or(|copy| copy == generation(target)))
     }
 
     /// Whether this bucket of the target is older than the one that was mirrored to. A loss of disks can bring back a deleted bucket.
     pub(super) fn precedes_copy(&self, target: &BucketName) -> Outcome<bool> {
-        let saved = read_state(&self.generation_path(target).with_extension("target"))?;
-        let generation = saved.and_then(|it| serde_json::from_slice::<u64>(&it).ok());
-        Ok(generation.is_some_and(|copy| target.generation().unwrap_or(0) < copy))
+        Ok(self.generation_of_copy(target)?.is_some_and(|copy| generation(target) < copy))
+    }
+
+    fn generation_of_copy(&self, target: &BucketName) -> Outcome<Option<u64>> {
+        read_json(&self.generation_path(target).with_extension("target"))
     }
 
     /// Records the generations of two pinned names as those of a bucket and its copy.
     pub(super) fn save_generations(&self, source: &BucketName, target: &BucketName) -> Outcome<()> {
         let path = self.generation_path(source);
-        write_if_changed(&path.with_extension("target"), &generation_text(target))?;
-        write_if_changed(&path, &generation_text(source))
+        write_if_changed(
+            &path.with_extension("target"),
+            generation(target).to_string().as_bytes(),
+        )?;
+        write_if_changed(&path, generation(source).to_string().as_bytes())
     }
 
     /// The file of the source's disks that have a bucket's settings.
@@ -206,8 +211,8 @@ fn bucket_files(directory: &Path) -> io::Result<Vec<PathBuf>> {
 }
 
 /// A bucket from before the catalog keeps the generation 0 when the upgrade is finished.
-fn generation_text(bucket: &BucketName) -> Vec<u8> {
-    bucket.generation().unwrap_or(0).to_string().into_bytes()
+fn generation(bucket: &BucketName) -> u64 {
+    bucket.generation().unwrap_or(0)
 }
 
 pub(super) fn remove_if_present(file: &Path) -> Outcome<()> {

@@ -95,6 +95,16 @@ async fn the_topology_of_an_upgraded_node_is_preferred() {
     }
 }
 
+/// A gateway applies no lifecycle rules until the time is confirmed.
+#[tokio::test]
+async fn cluster_time_is_awaited_only_from_a_node_that_can_report_it() {
+    for is_old in [false, true] {
+        let cluster = Cluster::start(1).await;
+        cluster.nodes[0].is_old.store(is_old, std::sync::atomic::Ordering::Relaxed);
+        assert_eq!(cluster.client().await.confirm_time().await, is_old);
+    }
+}
+
 #[tokio::test]
 async fn a_first_node_that_has_forgotten_the_others_is_not_believed() {
     let nodes = Cluster::start(3).await.nodes;

@@ -77,6 +77,22 @@ const NAME_THE_VERSION: &str = "Name the version in the query parameter versionI
 /// Parameters that only the listings of a bucket have.
 const LISTING_PARAMETERS: [&str; 4] = ["list-type", "encoding-type", "versions", "uploads"];
 
+/// The parameters that S3 reads as free text, apart from the `response-` family.
+const TEXT_PARAMETERS: [&str; 12] = [
+    "bucket-region",
+    "continuation-token",
+    "delimiter",
+    "key-marker",
+    "marker",
+    "part-number-marker",
+    "prefix",
+    "start-after",
+    "upload-id-marker",
+    "uploadId",
+    "version-id-marker",
+    "versionId",
+];
+
 pub(super) type Query<'a> = BTreeMap<Cow<'a, str>, Cow<'a, str>>;
 
 /// A V2 signature in `s3s` omits a repeated parameter, although it still selects the call.
@@ -101,8 +117,7 @@ pub(super) fn query(uri: &Uri) -> S3Result<Query<'_>> {
 
 /// Whether S3 uses the text of this parameter. Links get others from applications and trackers, in any encoding.
 fn is_text(name: &str) -> bool {
-    const ENDS: [&str; 7] = ["prefix", "delimiter", "marker", "-token", "-after", "-region", "Id"];
-    is_neutral(name) || name.starts_with("response-") || ENDS.iter().any(|end| name.ends_with(end))
+    is_neutral(name) || name.starts_with("response-") || TEXT_PARAMETERS.contains(&name)
 }
 
 /// The decoders of forms replace invalid bytes, so that a prefix or tag would become another one.
