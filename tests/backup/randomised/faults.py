@@ -18,7 +18,7 @@ def kill_or_start_tool(world):
         world.source.gateways[index].process.kill()
         world.source.gateways[index] = world.source.open_gateway()
     elif tool == "start":
-        world.target.heal()
+        mirroring.heal_target(world)
         world.start_tools()
     else:
         world.kill(tool)

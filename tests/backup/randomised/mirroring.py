@@ -12,7 +12,7 @@ from world import equal_soon
 def catch_up(world):
     """Lets the mirror and the watch catch up, and compares both clusters with the model."""
     world.source.settle()
-    world.target.heal()
+    heal_target(world)
     assert world.source.read_buckets(world.keys) == without_configuration(world.buckets), "the source differs"
     # Only a scan is sure to find a value that the target has just lost.
     if world.mirror and not any(it.is_lost for *_, it in versions_of(world.copies)) and world.dice.random() < 0.7:
@@ -29,6 +29,17 @@ def catch_up(world):
     world.start_tools()
     expected = {key: [it.size for it in versions] for key, versions in world.buckets[SIBLINGS].keys.items()}
     equal_soon(lambda: watched(world), expected, "the watch has not reported the current values")
+
+
+def heal_target(world):
+    """Brings its only node back. After a restart it knows nothing of a value without fragments, until a repair finds that again."""
+    if not world.target.down:
+        return
+    world.target.heal()
+    for name, key, version in versions_of(world.copies):
+        if version.is_lost:
+            # The mirror may have replaced it meanwhile.
+            world.target.kv("repair", "key", key, "-b", name, exits=None)
 
 
 def read_copies(world):
