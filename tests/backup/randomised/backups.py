@@ -29,10 +29,16 @@ def backup_command(is_full, reuses):
     return ["backup", "create", "repo", *["--full"] * is_full, *["--no-reuse"] * (not reuses)]
 
 
+def gone_disks(world):
+    """Since the last backup. The disk of a node that was down then is unknown, and counts if another is gone."""
+    return len(world.replaced_disks | world.unseen_disks) if world.replaced_disks else 0
+
+
 def add_backup(world, backup):
-    backup.follows_loss = len(world.replaced_disks) >= 2
+    backup.follows_loss = gone_disks(world) >= 2
     world.repository.backups.append(backup)
     world.replaced_disks.clear()
+    world.unseen_disks = {world.source.down[0]} if world.source.down else set()
 
 
 def kill_backup(world, is_full, reuses):
@@ -49,7 +55,7 @@ def try_backup(world, is_full, reuses):
     """Returns false if the backup is refused, as it must be."""
     backup = world.repository.next_backup(world.buckets, is_full, reuses)
     world.note(backup.number, is_full, reuses)
-    if backup.number > 1 and reuses and world.repository.looks_lost(backup, len(world.replaced_disks)):
+    if backup.number > 1 and reuses and world.repository.looks_lost(backup, gone_disks(world)):
         world.source.kv(*backup_command(is_full, reuses), exits=5)
         return False
     printed = world.source.kv(*backup_command(is_full, reuses), "--json", exits=7 if backup.left_out else 0)

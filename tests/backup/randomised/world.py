@@ -33,6 +33,8 @@ class World:
         """The target's buckets when the mirror had last caught up."""
         self.are_copies_current = True
         self.repository = Repository()
+        self.unseen_disks = set()
+        """The nodes that were down during the last backup."""
         self.replaced_disks = set()
         """Those since the last backup."""
         self.to = target.as_target()
