@@ -30,6 +30,7 @@ use kvorum_protocol::message::{
 use kvorum_protocol::version::ArchiveId;
 use kvorum_protocol::{Actor, PartPlace, RecordKey, limits as bounds};
 use kvorum_ring::{KeyHash, NodeId, PartitionId};
+use kvorum_store::clock::NS_PER_MS;
 use kvorum_store::limits::{SCRUB_BYTES_PER_S, SCRUB_EVERY_MS};
 use kvorum_store::{FragmentDone, FragmentHead, FragmentJob, FragmentName, Now};
 
@@ -386,7 +387,9 @@ impl Bulk {
         let mut round = Round::default();
         if options.trusts_placements {
             saved.into_iter().for_each(|slice| inventory.restore(&slice));
-            round = Round::with_passes(options.slow_pass_ms, first_key);
+            let is_omitted = Planted::NoSlowPass.is_armed(options.planted);
+            let slow_pass_ms = if is_omitted { u64::MAX / NS_PER_MS } else { options.slow_pass_ms };
+            round = Round::with_passes(slow_pass_ms, first_key);
         }
         let mut holder = Holder::new(inventory, first_key, options.planted);
         holder.expect_moves();

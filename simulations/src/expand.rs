@@ -10,7 +10,7 @@ mod catalog;
 mod changes;
 mod consensus;
 mod episodes;
-mod large;
+pub(crate) mod large;
 mod machines;
 mod upkeep;
 

@@ -66,6 +66,8 @@ pub struct Fragments {
     replaced_disks: BTreeSet<u16>,
     /// For each upload, how often a node has gained one of its fragments.
     gains: BTreeMap<u64, u64>,
+    /// The uploads that a holder was told are values. Only these may ever be settled.
+    values: BTreeSet<u64>,
     promises: BTreeMap<PartName, Promise>,
     /// For each part, the number of fragments needed to decode it.
     needed: BTreeMap<u64, usize>,
@@ -100,7 +102,16 @@ impl Fragments {
         self.gains.get(&upload).copied().unwrap_or(0)
     }
 
-    fn is_sound(&self, node: u16, fragment: &Fragment) -> bool {
+    pub(crate) fn note_value(&mut self, upload: u64) {
+        self.values.insert(upload);
+    }
+
+    /// Whether any holder has ever been told that an upload is a value.
+    pub(crate) fn was_value(&self, upload: u64) -> bool {
+        self.values.contains(&upload)
+    }
+
+    pub(crate) fn is_sound(&self, node: u16, fragment: &Fragment) -> bool {
         !self.rotten.contains(&(node, *fragment))
     }
 

@@ -186,7 +186,7 @@ fn a_lost_node_that_comes_back_stops_and_what_was_deleted_meanwhile_stays_delete
 }
 
 /// Resets a node's directory to its state before the first start.
-fn wipe(directory: &Path) {
+pub(crate) fn wipe(directory: &Path) {
     for entry in fs::read_dir(directory).expect("readable").flatten() {
         if !["kvorum.toml", "certificates", "context.keys"]
             .iter()

@@ -1,5 +1,6 @@
 //! Large values: files, pipes and ranges, node failures, and interrupted commands.
 
+mod disks;
 mod settings;
 mod versions;
 

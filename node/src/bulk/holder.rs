@@ -393,8 +393,12 @@ impl Holder {
                 });
             }
             BulkMessage::Compare { placements } => {
-                let differs =
-                    |it: &NamedPlacement| self.held.placement(it.upload) != Some(it.placement);
+                let differs = |it: &NamedPlacement| {
+                    if Planted::ComparesNames.is_armed(self.planted) {
+                        return !self.holds(it.upload);
+                    }
+                    self.held.placement(it.upload) != Some(it.placement)
+                };
                 let uploads = placements.into_iter().filter(differs).map(|it| it.upload).collect();
                 return Reaction::Answer(BulkMessage::Differing { uploads });
             }

@@ -500,6 +500,24 @@ planted_bugs! {
     PlacementOutlivesLayout = "405-placement-outlives-layout",
     /// Bug 406: a holder removes its fragments on one owner's notice.
     NoticeRemoves = "406-notice-removes",
+    /// Bug 440: a visit records a placement while a member is down, although the value is below full redundancy.
+    PlacedInOutage = "440-placed-in-outage",
+    /// Bug 441: a visit records the placement of an open upload.
+    OpenUploadPlaced = "441-open-upload-placed",
+    /// Bug 442: a visit records a placement although fragments have yet to migrate.
+    MisplacedSettles = "442-misplaced-settles",
+    /// Bug 443: a starting node restores a saved placement although it has lost one of its fragments.
+    PlacementOutlivesFragment = "443-placement-outlives-fragment",
+    /// Bug 444: a comparison counts an upload as equal if the peer has any of its fragments.
+    ComparesNames = "444-compares-names",
+    /// Bug 445: holders compare their placements only in a check.
+    NoPeriodicComparison = "445-no-periodic-comparison",
+    /// Bug 446: an owner sends no notice when it replaces a large value.
+    NoNotice = "446-no-notice",
+    /// Bug 447: the slow pass visits nothing.
+    NoSlowPass = "447-no-slow-pass",
+    /// Bug 448: a running node does not notice that one of its files was removed.
+    RemovedFileUnnoticed = "448-removed-file-unnoticed",
 }
 
 impl Planted {

@@ -60,6 +60,13 @@ pub fn check_loss(is_new_loss: bool, absent: usize) -> Result<(), Violation> {
     })
 }
 
+/// Checks that no upload is settled while one of its preferred holders is down. Nothing would give that holder its share later.
+pub fn check_settled(in_outage: Option<u64>) -> Result<(), Violation> {
+    let Some(upload) = in_outage else { return Ok(()) };
+    let what = format!("upload {upload:x} is settled while one of its preferred holders is down");
+    Err(Violation::new(Property::P16, what))
+}
+
 /// Checks that a node's final status reports no value as unchecked, at risk or lost.
 pub fn check_status(node: u16, status: LargeValueStatus) -> Result<(), Violation> {
     if status.is_safe() && status.lost.known == 0 {

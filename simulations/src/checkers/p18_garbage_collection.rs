@@ -29,6 +29,14 @@ pub fn check_left(node: u16, left: Option<Fragment>) -> Result<(), Violation> {
     }
 }
 
+/// Checks a holder that has just learned of a replaced value. `settled` is its upload, if the holder still plans no visit.
+pub fn check_notice(settled: Option<u64>) -> Result<(), Violation> {
+    let Some(upload) = settled else { return Ok(()) };
+    let what =
+        format!("upload {upload:x} stays settled, although its holder knows that it was replaced");
+    Err(Violation::new(Property::P18, what))
+}
+
 #[cfg(test)]
 mod tests {
     use super::{check, check_left};

@@ -22,6 +22,11 @@ pub(super) const fn has_placements(seed: u64) -> bool {
     seed >= FIRST_SEED_WITH_PLACEMENTS && !matches!(seed % 7, 0 | 1 | 4)
 }
 
+/// Whether a seed with placements loses all notices of replaced values.
+pub(crate) const fn loses_notices(seed: u64) -> bool {
+    seed.is_multiple_of(5)
+}
+
 /// Adds large values to one in six plans. Returns whether the plan has become an episode.
 pub(super) fn store(plan: &mut Plan) -> bool {
     let mut own = Stream::new(plan.seed, Purpose::Topology, 63);

@@ -232,6 +232,15 @@ const SEEDS: &[(&str, u64)] = &[
     ("404-unplaced-unchecked", 409),
     ("405-placement-outlives-layout", 866),
     ("406-notice-removes", 1437),
+    ("440-placed-in-outage", 409),
+    ("441-open-upload-placed", 409),
+    ("442-misplaced-settles", 733),
+    ("443-placement-outlives-fragment", 429),
+    ("444-compares-names", 429),
+    ("445-no-periodic-comparison", 500),
+    ("446-no-notice", 409),
+    ("447-no-slow-pass", 1430),
+    ("448-removed-file-unnoticed", 409),
 ];
 
 /// Bugs that random seeds hardly ever expose. Saved plans cover 91, 154 and 171. Bug 112 needs a single-member cluster and a
@@ -315,7 +324,7 @@ fn next_find(bug: &str, start_seed: u64, seeds: u64) -> Option<(u64, bool)> {
 fn each_planted_bug_is_found_and_shrunk() {
     let bugs = planted_bugs();
     // Raise this count when you plant a bug, so that none can vanish unnoticed.
-    assert!(bugs.len() >= 257, "planted bugs are missing: {bugs:?}");
+    assert!(bugs.len() >= 266, "planted bugs are missing: {bugs:?}");
     for name in SEEDS.iter().map(|(name, _)| name).chain(BY_HAND) {
         assert!(bugs.contains(name), "{name} is not a planted bug");
     }

@@ -11,6 +11,7 @@ use kvorum_protocol::{codec, wire_struct};
 
 use super::{Entry, HolderSet, Inventory, Placement, first_word};
 use crate::bulk::message::UploadName;
+use crate::engine::planted::Planted;
 
 /// Names the format, so that a later one fails the checksum.
 const CHECKSUM_CONTEXT: &str = "kvorum placements 1";
@@ -94,7 +95,8 @@ impl Inventory {
         for SavedPlacement { upload, placement, holders, fragments } in saved.placements {
             if let Some(hash) = NonZeroU64::new(placement)
                 && let Some(holders) = saved.sets.get(holders as usize)
-                && fragments == hash_of_fragments(self.entries(upload))
+                && (fragments == hash_of_fragments(self.entries(upload))
+                    || Planted::PlacementOutlivesFragment.is_armed(self.planted))
             {
                 self.end_survey(upload, Some(Placement { hash, holders: holders.clone() }));
             }

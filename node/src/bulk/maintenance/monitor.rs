@@ -20,6 +20,7 @@ use crate::bulk::message::{BulkFrame, BulkMessage, UploadName};
 use crate::bulk::placement::row;
 use crate::bulk::task::UNAWAITED;
 use crate::bulk::{Bulk, BulkEffect, Origin};
+use crate::engine::planted::Planted;
 use crate::limits;
 
 /// When each periodic step is due, in monotonic nanoseconds. A time is `None` while there is nothing to do.
@@ -57,7 +58,9 @@ impl Bulk {
     pub(in crate::bulk) fn monitor(&mut self, now: Now) {
         let round_ms = self.options.round_ms;
         let has_placements = self.holder.inventory().has_placements();
-        if fires(&mut self.monitor.compare_ns, now, has_placements, round_ms) {
+        let compares =
+            has_placements && !Planted::NoPeriodicComparison.is_armed(self.options.planted);
+        if fires(&mut self.monitor.compare_ns, now, compares, round_ms) {
             let peers = self.holder.inventory().peers();
             self.holder.comparisons_mut().schedule(peers);
         }
@@ -116,6 +119,9 @@ impl Bulk {
         let rest_ns = now.mono_ns.saturating_sub(since_ns).saturating_mul(limits::ROUND_SHARE);
         let next_ns = now.after_ms(self.options.round_ms).max(now.mono_ns.saturating_add(rest_ns));
         self.monitor.list_ns = Some(next_ns);
+        if Planted::RemovedFileUnnoticed.is_armed(self.options.planted) {
+            return;
+        }
         let inventory = self.holder.inventory_mut();
         for upload in inventory.lacking_files(listing) {
             inventory.make_urgent(upload);
@@ -128,6 +134,9 @@ impl Bulk {
         upload: UploadName,
         partitions: &[PartitionId],
     ) {
+        if Planted::NoNotice.is_armed(self.options.planted) {
+            return;
+        }
         let rows = partitions.iter().flat_map(|partition| row(&self.view, *partition));
         for to in BTreeSet::<NodeId>::from_iter(rows) {
             if to == self.me {

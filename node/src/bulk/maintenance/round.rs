@@ -4,9 +4,10 @@
 //! nothing else to do, the *slow pass* visits all uploads in turn, in case a change has gone unnoticed.
 //!
 //! A round does no reconstruction itself. It defers that work by [`Margin`], and the work runs between rounds, smallest margin first. The
-//! most endangered parts therefore come first, and rounds keep freeing space and finding more urgent work during a long repair. Requested
-//! visits precede both. So do unchecked uploads, because status and readiness wait for them. A requested visit that has to defer a
-//! migration lets other work go next, because the holders that wait for the migration keep repeating their requests.
+//! most endangered parts therefore come first, and rounds keep freeing space and finding more urgent work during a long repair. Only parts
+//! without any margin keep a round from beginning. Requested visits precede both. So do unchecked uploads, because status and readiness
+//! wait for them. A requested visit that has to defer a migration lets other work go next, because the holders that wait for the
+//! migration keep repeating their requests.
 //!
 //! For each margin only the first and last upload are stored, and all uploads between them are visited again. That takes constant memory,
 //! and a visit is cheap compared with a reconstruction. Failed work waits until a round defers it again.
@@ -252,6 +253,10 @@ impl Round {
             return None;
         }
         if self.last.is_none() {
+            // A round could find nothing more urgent, and would delay this work by one visit for each value at risk.
+            if self.passes.is_some() && self.deferred.contains_key(&Margin::Fragments(0)) {
+                return None;
+            }
             (self.began_ns, self.is_hurried) = (now.mono_ns, false);
         }
         self.last = holder.next_upload(self.last);
@@ -418,6 +423,16 @@ mod tests {
         round.finish_visit(surveys[0].upload);
         let repaired = begin_all(&mut round).into_iter().map(|visit| visit.upload.upload.0);
         assert!(repaired.eq(0..CONCURRENT_REPAIRS as u64));
+    }
+
+    #[test]
+    fn a_part_without_a_margin_does_not_wait_for_another_round() {
+        for (margin, is_first) in [(0, true), (1, false)] {
+            let mut round = Round::with_passes(SLOW_PASS_MS, KeyHash(0));
+            round
+                .defer(UploadName { key: KeyHash(0), upload: Actor(1) }, Margin::Fragments(margin));
+            assert_eq!(visit(&mut round, 0, &[margin, margin], 1) == [1], is_first);
+        }
     }
 
     #[test]

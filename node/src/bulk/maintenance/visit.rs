@@ -312,7 +312,11 @@ impl VisitUpload {
         found: &Locations,
         has_work: bool,
     ) -> Option<Placement> {
-        (self.is_value && !has_work && turn.records_placements())
+        let planted = turn.options.planted;
+        let is_value = self.is_value || Planted::OpenUploadPlaced.is_armed(planted);
+        let is_in_place =
+            !has_work || Planted::MisplacedSettles.is_armed(planted) || ignores_outage(turn);
+        (is_value && is_in_place && turn.records_placements())
             .then(|| Placement::of(self.visit.upload, found, turn.policy(key).full.nodes))
     }
 
@@ -324,7 +328,7 @@ impl VisitUpload {
         due: Vec<Due>,
     ) -> Progress {
         let risk = turn.holder.unsettled().get(self.visit.upload).map(|entry| entry.risk);
-        let placement = placement.filter(|_| risk.is_none());
+        let placement = placement.filter(|_| risk.is_none() || ignores_outage(turn));
         turn.holder.inventory_mut().end_survey(self.visit.upload, placement);
         if risk == Some(Risk::Repairing) {
             turn.round.ensure_retry(turn.now);
@@ -456,6 +460,10 @@ impl VisitUpload {
         }
         self.held.values().any(|held| held.need == Need::No)
     }
+}
+
+fn ignores_outage(turn: &Turn<'_>) -> bool {
+    Planted::PlacedInOutage.is_armed(turn.options.planted) && !turn.reaches_all()
 }
 
 impl Task for VisitUpload {

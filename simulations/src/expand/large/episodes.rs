@@ -1,6 +1,7 @@
 //! Episodes with large values: scripted sequences that random faults hardly ever produce. The seed chooses the nodes' roles and the delays.
 
 use crate::expand::episodes::calm;
+use crate::expand::large::{has_placements, loses_notices};
 use crate::plan::{
     Action, ContextChoice, Fault, GcPlan, Inspection, InspectionKind, LargePlan, Moment, Move,
     Operation, OperationKind, Operator, Plan, PlanEvent, Step, Trigger, UploadEnd,
@@ -35,7 +36,8 @@ const fn lossy(from: u16, to: u16, for_us: u64) -> Fault {
 pub(super) fn replace_plan(own: &mut Stream, plan: &mut Plan) -> bool {
     let episode = own.below(8);
     let other = (episode > 1).then(|| Stream::at(plan.seed, Purpose::Topology, 60, 0) % 16);
-    if other.is_some_and(|other| !matches!(other, 0..=7 | 13)) {
+    let is_unused = other.is_some_and(|other| !matches!(other, 0..=7 | 13));
+    if is_unused && !(has_placements(plan.seed) && loses_notices(plan.seed)) {
         return false;
     }
     calm(plan);
@@ -44,6 +46,7 @@ pub(super) fn replace_plan(own: &mut Stream, plan: &mut Plan) -> bool {
     plan.events.clear();
     let mut script = Episode { own, plan, at_us: 0, timeout_us: 500_000 };
     match (episode > 0).then(|| script.own.below(5)) {
+        _ if is_unused => script.replaces_settled_values(),
         _ if other == Some(0) => script.moves_by_two_layouts(),
         _ if other == Some(1) => script.outlives_outages(),
         _ if other == Some(4) => script.replaces_a_disk_during_an_outage(),
@@ -111,6 +114,15 @@ impl Episode<'_> {
             self.fault(ms, Fault::Wipe { node: lost, down_us: 600_000 });
             self.ask(1_500, misses, READ);
         }
+    }
+
+    /// Values are replaced after their holders have settled them. The plan loses the notices, so only the slow pass finds their fragments.
+    fn replaces_settled_values(&mut self) {
+        let [first, second, _] = self.cast();
+        self.ask(200, first, upload(UploadEnd::Finished, false));
+        self.ask(500, second, upload(UploadEnd::Finished, false));
+        let last = if self.own.below(2) == 0 { PUT } else { DELETE };
+        self.ask(500, first, last);
     }
 
     /// Nodes join, but their bulk machines learn of it late, so they send back the fragments that the others migrate to them.

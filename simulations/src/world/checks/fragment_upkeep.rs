@@ -1,6 +1,7 @@
 //! The final phase for large values: live values must regain full redundancy, and all other fragments must be removed.
 //!
 //! Earlier phases abort the open uploads, as an operator would, and remove tombstones. This phase lets the nodes' maintenance rounds run.
+//! With placements it has several [`Stage`]s, because no mechanism may rely on a slower one to make up for its errors.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,7 +12,7 @@ use crate::checkers::p16_reconstruction::{self, Spread};
 use crate::checkers::p18_garbage_collection;
 use crate::fragments::Fragment;
 use crate::violation::Violation;
-use crate::world::machines::bulk::HEALED_ROUND_MS;
+use crate::world::machines::bulk::{HEALED_ROUND_MS, Upkeep};
 use crate::world::{Event, World};
 
 /// The base time between two checks: several maintenance rounds of every node.
@@ -23,10 +24,25 @@ const LOOKS: u32 = 15;
 /// Parts of live versions, by upload and part.
 pub(crate) type Live = BTreeMap<(Actor, PartId), Part>;
 
+/// A part of the phase. Each begins with a restart of the bulk machines, except [`Stage::RemovedFile`] in half of the plans.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Stage {
+    /// All work must end without the slow pass. Only the fragments of former values may stay, because their notices may have been lost.
+    WithoutSlowPass,
+    /// The slow pass removes those. One holder has none, and must learn of that from a comparison.
+    WithSlowPass,
+    /// The nodes come to rest without the scrub.
+    WithoutScrub,
+    /// A fragment's file was removed, and must be reconstructed.
+    RemovedFile,
+}
+
 /// The progress of the phase.
 #[derive(Debug)]
 pub(crate) struct Maintenance {
     pub(crate) found: Records,
+    stage: Stage,
+    /// The checks so far in this stage.
     looks: u32,
     /// Tombstone GC is running.
     collects: bool,
@@ -70,15 +86,17 @@ impl World {
 
     /// Begins the phase. `found` are the owners' records.
     pub(crate) fn begin_maintenance(&mut self, found: Records) -> bool {
-        self.phase = Phase::Maintenance(Maintenance { found, looks: 0, collects: false });
-        self.restart_bulk(true);
+        let stage = Stage::WithoutSlowPass;
+        self.phase = Phase::Maintenance(Maintenance { found, stage, looks: 0, collects: false });
+        self.restart_bulk(Upkeep::Usual);
         self.after(INTERVAL_NS, Event::Maintained);
         true
     }
 
     /// Checks all disks, and schedules another check if maintenance is not finished.
     pub(crate) fn continue_maintenance(&mut self) {
-        let checked = self.check_fragments();
+        let Phase::Maintenance(Maintenance { stage, .. }) = self.phase else { return };
+        let checked = self.check_fragments(stage);
         let Phase::Maintenance(state) = &mut self.phase else { return };
         state.looks += 1;
         if checked.is_err() && state.looks < LOOKS {
@@ -94,16 +112,76 @@ impl World {
         if std::mem::take(&mut state.collects) {
             self.pause_tombstone_gc(true);
         }
+        let goes_on = checked.is_ok() && self.plan.placements;
         self.report(checked, None, None);
-        self.restart_bulk(false);
+        let next = if goes_on { self.begin_stage_after(stage) } else { None };
+        match (next, &mut self.phase) {
+            (Some(next), Phase::Maintenance(state)) => {
+                (state.stage, state.looks) = (next, 0);
+                self.after(INTERVAL_NS, Event::Maintained);
+            }
+            _ => self.restart_bulk(Upkeep::Off),
+        }
     }
 
-    fn check_fragments(&self) -> Result<(), Violation> {
+    /// Begins the next stage that has something to check.
+    fn begin_stage_after(&mut self, ended: Stage) -> Option<Stage> {
+        if ended == Stage::RemovedFile {
+            return None;
+        }
+        let mut nodes = 0..self.plan.topology.nodes;
+        if let Some(node) = nodes.find(|node| self.garbage_of(*node).next().is_some()) {
+            let has_peer = self.view.layout().members().len() > 1;
+            self.restart_bulk(Upkeep::WithSlowPass { except: has_peer.then_some(node) });
+            return Some(Stage::WithSlowPass);
+        }
+        let (node, fragment) = self.removable_fragment()?;
+        if ended == Stage::WithoutScrub {
+            self.remove_fragment_file(node, fragment);
+            return Some(Stage::RemovedFile);
+        }
+        let is_removed_while_stopped = self.plan.seed.count_ones().is_multiple_of(2);
+        if is_removed_while_stopped {
+            self.remove_fragment_file(node, fragment);
+        }
+        self.restart_bulk(Upkeep::WithoutScrub);
+        Some(if is_removed_while_stopped { Stage::RemovedFile } else { Stage::WithoutScrub })
+    }
+
+    /// A fragment whose loss its part survives. There is none while a fragment is corrupt, which only the scrub would find.
+    fn removable_fragment(&self) -> Option<(u16, Fragment)> {
+        let mut removable = Vec::new();
+        for node in 0..self.plan.topology.nodes {
+            for fragment in self.fragments.of(node) {
+                if !self.fragments.is_sound(node, &fragment) {
+                    return None;
+                }
+                if self.fragments.coded(fragment.part) > self.fragments.needed(fragment.part) {
+                    removable.push((node, fragment));
+                }
+            }
+        }
+        removable.get(self.plan.seed as usize % removable.len().max(1)).copied()
+    }
+
+    /// The fragments of a node that no live version refers to.
+    fn garbage_of(&self, node: u16) -> impl Iterator<Item = Fragment> {
+        let is_live =
+            |one: &Fragment| self.live.contains_key(&(Actor(one.upload), PartId(one.part)));
+        self.fragments.of(node).filter(move |fragment| !is_live(fragment))
+    }
+
+    fn check_fragments(&self, stage: Stage) -> Result<(), Violation> {
         let nodes = 0..self.plan.topology.nodes;
+        let awaits_slow_pass = |fragment: &Fragment| {
+            let is_live = self.live.keys().any(|(upload, _)| upload.0 == fragment.upload);
+            self.plan.placements
+                && stage == Stage::WithoutSlowPass
+                && self.fragments.was_value(fragment.upload)
+                && !is_live
+        };
         for node in nodes.clone() {
-            let is_live =
-                |one: &Fragment| self.live.contains_key(&(Actor(one.upload), PartId(one.part)));
-            let left = self.fragments.of(node).find(|fragment| !is_live(fragment));
+            let left = self.garbage_of(node).find(|fragment| !awaits_slow_pass(fragment));
             p18_garbage_collection::check_left(node, left)?;
             let process = self.nodes[usize::from(node)].process.as_ref();
             let status = process.and_then(|process| Some(process.bulk.as_ref()?.machine.status()));

@@ -9,7 +9,8 @@
 use std::collections::BTreeSet;
 
 use kvorum_protocol::{Actor, PartId, Run};
-use kvorum_store::{FragmentDone, FragmentError, FragmentJob, FragmentName, Shard};
+use kvorum_store::fragments::subdirectory_of;
+use kvorum_store::{Files, FragmentDone, FragmentError, FragmentJob, FragmentName, Shard};
 
 use crate::checkers::p17_fragment_gc::{self, Need};
 use crate::fragments::{Fragment, PartName};
@@ -30,6 +31,13 @@ const CORRUPTIBLE_BYTES: u64 = 13_000;
 /// A fragment's name in plain numbers.
 pub(crate) const fn plain(name: &FragmentName) -> Fragment {
     Fragment { upload: name.upload.0, part: name.part.0, index: name.index }
+}
+
+/// Where a fragment's file may be, in the order in which its node looks for it.
+fn paths_of(name: &FragmentName) -> [String; 2] {
+    let file = name.to_string();
+    let in_subdirectory = format!("{}/{file}", subdirectory_of(&file));
+    [file, in_subdirectory]
 }
 
 impl World {
@@ -271,24 +279,38 @@ impl World {
             || self.fragments.can_spare(number, fragment.of())
     }
 
+    /// `None` if no store has begun the fragment's upload.
+    fn name_of(&self, Fragment { upload, part, index }: Fragment) -> Option<FragmentName> {
+        let known = self.transfers.known.get(&Actor(upload))?;
+        let key = self.record_of(self.keys[usize::from(known.key)].clone()).key_hash();
+        Some(FragmentName { key, upload: Actor(upload), part: PartId(part), index })
+    }
+
+    /// Removes a fragment's file without its node's knowledge.
+    pub(crate) fn remove_fragment_file(&mut self, number: u16, fragment: Fragment) {
+        let Some(name) = self.name_of(fragment) else { return };
+        let files = fragments_of(&self.nodes[usize::from(number)].files);
+        for path in paths_of(&name) {
+            // The file has one of these paths, or both if a crash has interrupted its move.
+            let _ = files.remove(&path);
+        }
+        self.fragments.drop(number, fragment);
+        self.log(Some(number), None, || format!("the file of {name} is removed"));
+    }
+
     /// Flips a bit of one of a node's fragments, within the fault budget. `place` selects the fragment and the bit.
     pub(crate) fn rot_fragment(&mut self, number: u16, place: u32) {
         let held: Vec<Fragment> = self.fragments.of(number).collect();
         let Some(fragment) = held.get(place as usize % held.len().max(1)).copied() else { return };
-        let Some(known) = self.transfers.known.get(&Actor(fragment.upload)) else { return };
+        let Some(name) = self.name_of(fragment) else { return };
         let mut names = held.iter().filter(|other| other.is_file(&fragment));
         if !names.all(|name| self.may_destroy(number, *name)) {
             return;
         }
-        let key = self.record_of(self.keys[usize::from(known.key)].clone()).key_hash();
-        let Fragment { upload, part, index } = fragment;
-        let name = FragmentName { key, upload: Actor(upload), part: PartId(part), index };
         let files = fragments_of(&self.nodes[usize::from(number)].files);
         let offset = u64::from(place >> 8) % CORRUPTIBLE_BYTES;
         let mask = 1 << (place % 8);
-        let file = name.to_string();
-        let in_subdirectory = format!("{}/{file}", kvorum_store::fragments::subdirectory_of(&file));
-        if files.flip(&file, offset, mask) || files.flip(&in_subdirectory, offset, mask) {
+        if paths_of(&name).iter().any(|path| files.flip(path, offset, mask)) {
             self.fragments.rot(number, fragment);
             self.check_survival();
             self.reached.mark(Rare::FragmentRotted);

@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use kvorum_node::bulk::{Bulk, BulkEffect, BulkFrame, BulkInput, BulkMessage, BulkOptions};
+use kvorum_node::bulk::{Bulk, BulkEffect, BulkFrame, BulkInput, BulkMessage, BulkOptions, row};
 use kvorum_node::engine::planted::Planted;
 use kvorum_node::engine::{ClientId, ClusterView, Input, Verdict};
 use kvorum_node::limits::{LISTED_PLACEMENTS, SLOW_PASS_VISITS};
@@ -25,7 +25,8 @@ use kvorum_store::{
 };
 
 use crate::checkers::p29_readiness::{self, CheckRequests};
-use crate::checkers::{p16_reconstruction, p17_fragment_gc};
+use crate::checkers::{p16_reconstruction, p17_fragment_gc, p18_garbage_collection};
+use crate::expand::large::loses_notices;
 use crate::fragments::Fragment;
 use crate::network::Arrival;
 use crate::plan::{LargePlan, Operation, Plan, Rule};
@@ -92,6 +93,8 @@ pub(crate) struct BulkProcess {
     seen: BTreeMap<Actor, BTreeSet<NodeId>>,
     /// The partition of each part for which this machine has sealed a fragment.
     partitions: BTreeMap<PartId, PartitionId>,
+    /// The fragments that this machine has sealed, until it drops them.
+    sealed: BTreeSet<FragmentName>,
 }
 
 impl BulkProcess {
@@ -124,6 +127,28 @@ impl BulkProcess {
             p29_readiness::check_visited(self.unvisited.first().copied())?;
         }
         p16_reconstruction::check_read_errors(self.is_safe(), self.first_unreadable())
+    }
+
+    /// The upload of which this input tells a preferred holder that it was replaced.
+    fn noticed_upload(&self, me: NodeId, input: &BulkInput) -> Option<Actor> {
+        match input {
+            BulkInput::Replaced { upload, partitions, .. } => {
+                let is_holder = partitions.iter().any(|it| row(&self.view, *it).contains(&me));
+                is_holder.then_some(*upload)
+            }
+            BulkInput::Peer {
+                from,
+                frame: BulkFrame { message: BulkMessage::Replaced(name), .. },
+            } if !self.view.epoch.gone.contains(from) => Some(name.upload),
+            _ => None,
+        }
+    }
+
+    /// Whether a node is down that should hold a part which this machine has sealed for an upload, and still holds.
+    fn misses_holder(&self, me: NodeId, upload: Actor) -> bool {
+        let parts = self.sealed.iter().filter(|name| name.upload == upload);
+        let mut holders = parts.flat_map(|name| row(&self.view, self.partitions[&name.part]));
+        holders.any(|node| node != me && !self.up.contains(&node))
     }
 
     /// A fragment that the machine has failed to read, and has not dropped.
@@ -162,6 +187,11 @@ pub(crate) fn fragments_of(files: &SimFiles) -> SimFiles {
 /// The disk job from which a machine's fragments go to subdirectories. A third of the plans with placements have none.
 fn split_job(plan: &Plan) -> Option<u64> {
     (plan.placements && !plan.seed.is_multiple_of(3)).then_some(plan.seed / 3 % 64)
+}
+
+/// Whether the owners' notices of replaced values reach the holders.
+pub(crate) const fn delivers_notices(plan: &Plan) -> bool {
+    plan.placements && (plan.lifelike.is_some() || !loses_notices(plan.seed))
 }
 
 /// The number of the worker that runs a job. As in a real node, the writer removes files, because it may have them open.
@@ -205,13 +235,29 @@ pub(crate) const HEALED_ROUND_MS: u64 = 1_000;
 /// An interval that never elapses.
 const NEVER_MS: u64 = u64::MAX / 4_000_000;
 
+/// The background work of the bulk machines. The slow pass and the scrub find everything in the end, so they would hide what the quicker
+/// mechanisms miss.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Upkeep {
+    Off,
+    /// All but the slow pass.
+    Usual,
+    /// Also the slow pass, except on this node.
+    WithSlowPass {
+        except: Option<u16>,
+    },
+    /// Neither the slow pass nor the scrub.
+    WithoutScrub,
+}
+
 /// Short intervals and timeouts, so that a short run reaches states that take real nodes hours.
 fn options(
     plan: &Plan,
     large: LargePlan,
-    (is_maintaining, is_healed): (bool, bool),
+    number: u16,
+    (upkeep, is_healed): (Upkeep, bool),
 ) -> BulkOptions {
-    let rounds = |ms| if is_maintaining { ms } else { NEVER_MS };
+    let rounds = |ms| if upkeep == Upkeep::Off { NEVER_MS } else { ms };
     let planted = plan.planted.as_deref().and_then(Planted::named);
     if plan.lifelike.is_some() && !is_healed {
         return BulkOptions {
@@ -229,14 +275,14 @@ fn options(
         away_ms: large.away_ms,
         unsealed_ms: 5_000,
         hand_over_ms: 2_000,
-        scrub_bytes_per_s: 1 << 20,
+        scrub_bytes_per_s: if upkeep == Upkeep::WithoutScrub { 0 } else { 1 << 20 },
         scrub_every_ms: rounds(1_000),
         trusts_placements: plan.placements,
-        // Before healing, the slow pass would hide what comparisons and notices miss.
-        slow_pass_ms: if is_healed {
-            rounds(SLOW_PASS_VISITS * HEALED_ROUND_MS / 4)
-        } else {
-            NEVER_MS
+        slow_pass_ms: match upkeep {
+            Upkeep::WithSlowPass { except } if except != Some(number) => {
+                SLOW_PASS_VISITS * HEALED_ROUND_MS / 4
+            }
+            _ => NEVER_MS,
         },
         listed_placements: [1, LISTED_PLACEMENTS][(plan.seed / 2 % 2) as usize],
         planted,
@@ -265,7 +311,7 @@ impl World {
         Ok(Some(Box::new(BulkProcess {
             machine: Bulk::open(
                 node.id,
-                options(&self.plan, large, (self.is_maintaining, self.healed)),
+                options(&self.plan, large, number, (self.upkeep, self.healed)),
                 seed,
                 Arc::clone(&view),
                 held,
@@ -295,12 +341,13 @@ impl World {
             up: BTreeSet::new(),
             seen: BTreeMap::new(),
             partitions: BTreeMap::new(),
+            sealed: BTreeSet::new(),
         })))
     }
 
-    /// Restarts all bulk machines, with or without maintenance rounds.
-    pub(crate) fn restart_bulk(&mut self, is_maintaining: bool) {
-        self.is_maintaining = is_maintaining;
+    /// Restarts all bulk machines with this background work.
+    pub(crate) fn restart_bulk(&mut self, upkeep: Upkeep) {
+        self.upkeep = upkeep;
         for number in 0..self.plan.topology.nodes {
             if self.bulk(number).is_none() {
                 continue;
@@ -368,7 +415,13 @@ impl World {
         let is_inconclusive =
             matches!(&input, BulkInput::UploadVerdict { verdict, .. } if !is_conclusive(verdict));
         let has_failed = matches!(&input, BulkInput::Disk { done, .. } if is_failure(done));
+        let noticed = bulk.noticed_upload(me, &input);
+        let settled_before = BTreeSet::from_iter(bulk.machine.settled_uploads());
         bulk.machine.handle(now, input);
+        let settled = BTreeSet::from_iter(bulk.machine.settled_uploads());
+        let still_settled = noticed.filter(|upload| settled.contains(upload));
+        let mut newly_settled = settled.difference(&settled_before);
+        let settled_in_outage = newly_settled.find(|upload| bulk.misses_holder(me, **upload));
         let status = bulk.machine.status();
         bulk.disturbances += u64::from(has_failed || status != before);
         let has_found_damage = bulk.machine.damaged_fragments() > damaged_before;
@@ -378,6 +431,8 @@ impl World {
         let absent = bulk.view.members.iter().map(|member| member.id).filter(absent).count();
         let checked = p17_fragment_gc::check_offers_end(bulk.machine.has_abandoned_offer())
             .and(p17_fragment_gc::check_conclusive(has_dropped, is_inconclusive))
+            .and(p18_garbage_collection::check_notice(still_settled.map(|upload| upload.0)))
+            .and(p16_reconstruction::check_settled(settled_in_outage.map(|upload| upload.0)))
             .and(p16_reconstruction::check_loss(is_new_loss, absent))
             .and(p16_reconstruction::check_damage(status.is_safe(), has_found_damage));
         if let Some(earlier) = earlier {
@@ -435,6 +490,9 @@ impl World {
     pub(crate) fn handle_verdict(&mut self, number: u16, task: u64, verdict: Verdict) {
         self.log(Some(number), None, || format!("task {task:x} receives {verdict:?}"));
         let asked = self.bulk(number).and_then(|bulk| bulk.asked.remove(&task));
+        if let (Some((upload, _)), Verdict::Value { .. }) = (&asked, &verdict) {
+            self.fragments.note_value(upload.0);
+        }
         match (asked, &verdict) {
             (Some((upload, _)), _) if self.plan.rule == Rule::Consensus => {
                 let write = self.transfers.known.get(&upload).and_then(|known| known.write);
@@ -616,7 +674,10 @@ impl World {
             FragmentJob::Write { head, .. } if is_new => {
                 bulk.unsealed.entry(head.name()).or_insert(false);
             }
-            FragmentJob::Remove { names } => bulk.unsealed.retain(|name, _| !names.contains(name)),
+            FragmentJob::Remove { names } => {
+                bulk.unsealed.retain(|name, _| !names.contains(name));
+                bulk.sealed.retain(|name| !names.contains(name));
+            }
             _ => {}
         }
         bulk.jobs.insert(job, what);
@@ -647,6 +708,9 @@ impl World {
         if let FragmentDone::Sealed(sealed) = &done {
             bulk.partitions.insert(sealed.head.name().part, sealed.head.partition);
             bulk.note_held(sealed.head.name());
+            if !bulk.removes(&sealed.head.name()) {
+                bulk.sealed.insert(sealed.head.name());
+            }
         }
         if let FragmentDone::Shared(names) = &done {
             names.iter().for_each(|name| bulk.note_held(*name));

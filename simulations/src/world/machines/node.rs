@@ -660,7 +660,7 @@ impl World {
             return true;
         }
         if let StoreEvent::LargeValueReplaced { key, upload, partitions } = event {
-            if self.plan.placements {
+            if super::bulk::delivers_notices(&self.plan) {
                 self.give_bulk_input(number, BulkInput::Replaced { key, upload, partitions });
             }
             return true;

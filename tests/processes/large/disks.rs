@@ -1,0 +1,79 @@
+//! Disks that are replaced one after the other.
+
+use std::fs;
+use std::net::TcpStream;
+use std::ops::Range;
+
+use crate::joining::{copy, wipe};
+use crate::metrics::readiness;
+use crate::site::Site;
+use crate::until::until;
+use crate::values::random_bytes;
+
+const NODES: [&str; 3] = ["n1", "n2", "n3"];
+
+fn value(number: u64) -> Vec<u8> {
+    random_bytes(number, super::MIB + 1)
+}
+
+fn put(site: &Site, numbers: Range<u64>) {
+    for number in numbers {
+        fs::write(site.home().join("value"), value(number)).expect("written");
+        site.patiently(&["put", &number.to_string(), "--file", "value"]);
+    }
+}
+
+/// Starts a node, and waits until every node answers `/readyz` with success.
+fn start_and_await_readiness(site: &mut Site, name: &str) {
+    site.start_node(name);
+    until("the node listens", || TcpStream::connect(("127.0.0.1", site.base(name) + 2)).ok());
+    let is_ready = |node: &&str| readiness(site, node).starts_with("ready");
+    until("all nodes are ready", || NODES.iter().all(is_ready).then_some(()));
+}
+
+/// On three nodes a value survives the loss of one, so a single readiness that comes too early loses it.
+#[test]
+fn readiness_alone_guides_the_replacement_of_all_disks() {
+    let mut site = Site::start(3);
+    put(&site, 0..6);
+    site.is_healthy();
+    let (disk, image) = (site.directory("n2"), site.home().join("image"));
+    site.stop("n2");
+    copy(&disk, &image);
+    start_and_await_readiness(&mut site, "n2");
+    put(&site, 6..12);
+    site.patiently(&["delete", "0"]);
+    site.is_healthy();
+
+    site.kill("n2");
+    fs::remove_dir_all(&disk).expect("removed");
+    fs::rename(&image, &disk).expect("moved");
+    start_and_await_readiness(&mut site, "n2");
+
+    site.kill("n3");
+    wipe(&site.directory("n3"));
+    start_and_await_readiness(&mut site, "n3");
+
+    site.stop("n1");
+    let files = fs::read_dir(site.directory("n1/log/fragments")).expect("listed").flatten();
+    let fragments = files.filter(|file| file.file_name().to_string_lossy().contains('-'));
+    let removed = Vec::from_iter(fragments.step_by(2));
+    assert!(removed.len() >= 11, "n1 holds two fragments of each value");
+    for file in removed {
+        fs::remove_file(file.path()).expect("removed");
+    }
+    start_and_await_readiness(&mut site, "n1");
+
+    for name in ["n2", "n1"] {
+        site.kill(name);
+        wipe(&site.directory(name));
+        start_and_await_readiness(&mut site, name);
+    }
+
+    site.kill("n3");
+    for number in 1..12 {
+        let read = site.patiently(&["get", &number.to_string(), "--strict"]);
+        assert!(read.stdout == value(number), "value {number} differs");
+    }
+    site.kv(&["get", "0", "--strict"]).expect(1);
+}
