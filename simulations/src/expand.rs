@@ -10,7 +10,7 @@ mod catalog;
 mod changes;
 mod consensus;
 mod episodes;
-pub(crate) mod large;
+mod large;
 mod machines;
 mod upkeep;
 
@@ -79,10 +79,7 @@ pub fn expand(seed: u64) -> Plan {
     let topology = topology(&mut stream);
     let network = network(&mut stream);
     let disk = disk(&mut stream);
-    let detector = DetectorPlan {
-        minimum_us: stream.pick(&[100, 1_000, 20_000]),
-        mean_us: stream.pick(&[1_000, 50_000, 500_000]),
-    };
+    let detector = detector(&mut stream);
     let clocks = clocks(&mut stream, topology.nodes);
     let through_codec = stream.below(4) == 0;
     let buggify = stream.pick(&[0, 1, 2, 3]);
@@ -104,6 +101,7 @@ pub fn expand(seed: u64) -> Plan {
         versioning: false,
         old_versions: false,
         placements: false,
+        loses_notices: false,
         unverified_reads: false,
         format: PLAN_FORMAT,
         seed,
@@ -147,12 +145,20 @@ pub fn expand(seed: u64) -> Plan {
     with_background_work(plan)
 }
 
+fn detector(stream: &mut Stream) -> DetectorPlan {
+    DetectorPlan {
+        minimum_us: stream.pick(&[100, 1_000, 20_000]),
+        mean_us: stream.pick(&[1_000, 50_000, 500_000]),
+    }
+}
+
 /// Adds what does not depend on the plan's workload.
 fn with_background_work(mut plan: Plan) -> Plan {
     let seed = plan.seed;
     let stream_after_records = Stream::new(seed, Purpose::Topology, 302).pick(&[0, 1]);
     (plan.watcher, plan.stream_after_records) = (watcher(seed), stream_after_records);
     plan.placements = plan.large.is_some() && large::has_placements(seed);
+    plan.loses_notices = plan.placements && large::loses_notices(seed);
     // Earlier releases have neither.
     plan.unverified_reads = plan.placements;
     upkeep::add(&mut plan);

@@ -55,6 +55,9 @@ pub struct Plan {
     /// With large values: whether holders record and compare placements. If not, they visit every value in every round.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub placements: bool,
+    /// With placements: whether all notices of replaced values are lost.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub loses_notices: bool,
     /// With large values: whether a client that reads whole pieces through a node verifies them in place of their holders.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub unverified_reads: bool,

@@ -138,6 +138,7 @@ impl Search<'_> {
             |plan| plan.read_all_every_ms = 0,
             |plan| plan.missed_keys_bytes = 0,
             |plan| plan.stream_after_records = 0,
+            |plan| plan.loses_notices = false,
             |plan| plan.watcher = None,
             |plan| plan.gossip = None,
             |plan| plan.explain_at_us.clear(),

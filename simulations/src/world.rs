@@ -229,7 +229,7 @@ pub(crate) struct World {
     /// Whether new tombstone GC rounds are paused.
     tombstone_gc_paused: bool,
     /// The background work of the bulk machines.
-    upkeep: machines::bulk::Upkeep,
+    background_work: machines::bulk::BackgroundWork,
     collected_ms: Vec<u64>,
     /// Digests of the owners' live versions, by node, partition and key, as last read.
     digests: BTreeMap<(u16, PartitionId), BTreeMap<u16, u128>>,
@@ -335,7 +335,7 @@ impl World {
             healed: false,
             exchange_every_ms: plan.exchange_every_ms,
             tombstone_gc_paused: false,
-            upkeep: machines::bulk::Upkeep::Usual,
+            background_work: machines::bulk::BackgroundWork::Usual,
             collected_ms: Vec::new(),
             digests: BTreeMap::new(),
             network: Network::new(plan.seed, plan.topology.nodes, &plan.network),

@@ -23,7 +23,7 @@ pub(super) const fn has_placements(seed: u64) -> bool {
 }
 
 /// Whether a seed with placements loses all notices of replaced values.
-pub(crate) const fn loses_notices(seed: u64) -> bool {
+pub(super) const fn loses_notices(seed: u64) -> bool {
     seed.is_multiple_of(5)
 }
 

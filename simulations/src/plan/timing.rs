@@ -64,6 +64,7 @@ impl Plan {
             versioning: false,
             old_versions: false,
             placements: true,
+            loses_notices: false,
             unverified_reads: true,
             format: PLAN_FORMAT,
             seed,

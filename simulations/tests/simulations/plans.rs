@@ -12,6 +12,7 @@ pub(crate) fn quiet(keys: u16, clients: u16) -> Plan {
         versioning: false,
         old_versions: false,
         placements: false,
+        loses_notices: false,
         unverified_reads: false,
         format: PLAN_FORMAT,
         seed: 7,

@@ -72,7 +72,10 @@ fn readiness_alone_guides_the_replacement_of_all_disks() {
 
     site.kill("n3");
     for number in 1..12 {
-        let read = site.patiently(&["get", &number.to_string(), "--strict"]);
+        // Exit code 3 lasts until the others have noticed that n3 is down.
+        let get = || site.kv(&["get", &number.to_string(), "--strict"]);
+        let read = until("the owners answer", || Some(get()).filter(|run| run.code != Some(3)));
+        let read = read.expect(0);
         assert!(read.stdout == value(number), "value {number} differs");
     }
     site.kv(&["get", "0", "--strict"]).expect(1);

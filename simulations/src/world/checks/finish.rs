@@ -35,7 +35,7 @@ use crate::plan::{IndexDamage, Operation, OperationKind, Rule};
 use crate::reached::Rare;
 use crate::streams::{Purpose, Stream};
 use crate::violation::{Property, Violation};
-use crate::world::machines::bulk::Upkeep;
+use crate::world::machines::bulk::BackgroundWork;
 use crate::world::machines::node::{Death, OWN_TOKENS, Process};
 use crate::world::{Event, World};
 
@@ -203,7 +203,7 @@ impl World {
         self.mark_anti_entropy();
         self.anti_entropy_every(0);
         self.pause_tombstone_gc(true);
-        self.restart_bulk(Upkeep::Off);
+        self.restart_bulk(BackgroundWork::Off);
         if self.epochs.may_change {
             let backlog_ns = self.network.free_ns().saturating_sub(self.schedule.now_ns());
             self.settle(backlog_ns / 1_000_000_000 + limits::SETTLE_WITHIN_S);

@@ -12,7 +12,7 @@ use crate::checkers::p16_reconstruction::{self, Spread};
 use crate::checkers::p18_garbage_collection;
 use crate::fragments::Fragment;
 use crate::violation::Violation;
-use crate::world::machines::bulk::{HEALED_ROUND_MS, Upkeep};
+use crate::world::machines::bulk::{BackgroundWork, HEALED_ROUND_MS};
 use crate::world::{Event, World};
 
 /// The base time between two checks: several maintenance rounds of every node.
@@ -88,7 +88,7 @@ impl World {
     pub(crate) fn begin_maintenance(&mut self, found: Records) -> bool {
         let stage = Stage::WithoutSlowPass;
         self.phase = Phase::Maintenance(Maintenance { found, stage, looks: 0, collects: false });
-        self.restart_bulk(Upkeep::Usual);
+        self.restart_bulk(BackgroundWork::Usual);
         self.after(INTERVAL_NS, Event::Maintained);
         true
     }
@@ -120,7 +120,7 @@ impl World {
                 (state.stage, state.looks) = (next, 0);
                 self.after(INTERVAL_NS, Event::Maintained);
             }
-            _ => self.restart_bulk(Upkeep::Off),
+            _ => self.restart_bulk(BackgroundWork::Off),
         }
     }
 
@@ -132,7 +132,7 @@ impl World {
         let mut nodes = 0..self.plan.topology.nodes;
         if let Some(node) = nodes.find(|node| self.garbage_of(*node).next().is_some()) {
             let has_peer = self.view.layout().members().len() > 1;
-            self.restart_bulk(Upkeep::WithSlowPass { except: has_peer.then_some(node) });
+            self.restart_bulk(BackgroundWork::WithSlowPass { except: has_peer.then_some(node) });
             return Some(Stage::WithSlowPass);
         }
         let (node, fragment) = self.removable_fragment()?;
@@ -144,7 +144,7 @@ impl World {
         if is_removed_while_stopped {
             self.remove_fragment_file(node, fragment);
         }
-        self.restart_bulk(Upkeep::WithoutScrub);
+        self.restart_bulk(BackgroundWork::WithoutScrub);
         Some(if is_removed_while_stopped { Stage::RemovedFile } else { Stage::WithoutScrub })
     }
 

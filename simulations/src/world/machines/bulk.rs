@@ -26,7 +26,6 @@ use kvorum_store::{
 
 use crate::checkers::p29_readiness::{self, CheckRequests};
 use crate::checkers::{p16_reconstruction, p17_fragment_gc, p18_garbage_collection};
-use crate::expand::large::loses_notices;
 use crate::fragments::Fragment;
 use crate::network::Arrival;
 use crate::plan::{LargePlan, Operation, Plan, Rule};
@@ -191,7 +190,7 @@ fn split_job(plan: &Plan) -> Option<u64> {
 
 /// Whether the owners' notices of replaced values reach the holders.
 pub(crate) const fn delivers_notices(plan: &Plan) -> bool {
-    plan.placements && (plan.lifelike.is_some() || !loses_notices(plan.seed))
+    plan.placements && !plan.loses_notices
 }
 
 /// The number of the worker that runs a job. As in a real node, the writer removes files, because it may have them open.
@@ -238,7 +237,7 @@ const NEVER_MS: u64 = u64::MAX / 4_000_000;
 /// The background work of the bulk machines. The slow pass and the scrub find everything in the end, so they would hide what the quicker
 /// mechanisms miss.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Upkeep {
+pub(crate) enum BackgroundWork {
     Off,
     /// All but the slow pass.
     Usual,
@@ -255,9 +254,9 @@ fn options(
     plan: &Plan,
     large: LargePlan,
     number: u16,
-    (upkeep, is_healed): (Upkeep, bool),
+    (background_work, is_healed): (BackgroundWork, bool),
 ) -> BulkOptions {
-    let rounds = |ms| if upkeep == Upkeep::Off { NEVER_MS } else { ms };
+    let rounds = |ms| if background_work == BackgroundWork::Off { NEVER_MS } else { ms };
     let planted = plan.planted.as_deref().and_then(Planted::named);
     if plan.lifelike.is_some() && !is_healed {
         return BulkOptions {
@@ -275,11 +274,15 @@ fn options(
         away_ms: large.away_ms,
         unsealed_ms: 5_000,
         hand_over_ms: 2_000,
-        scrub_bytes_per_s: if upkeep == Upkeep::WithoutScrub { 0 } else { 1 << 20 },
+        scrub_bytes_per_s: if background_work == BackgroundWork::WithoutScrub {
+            0
+        } else {
+            1 << 20
+        },
         scrub_every_ms: rounds(1_000),
         trusts_placements: plan.placements,
-        slow_pass_ms: match upkeep {
-            Upkeep::WithSlowPass { except } if except != Some(number) => {
+        slow_pass_ms: match background_work {
+            BackgroundWork::WithSlowPass { except } if except != Some(number) => {
                 SLOW_PASS_VISITS * HEALED_ROUND_MS / 4
             }
             _ => NEVER_MS,
@@ -311,7 +314,7 @@ impl World {
         Ok(Some(Box::new(BulkProcess {
             machine: Bulk::open(
                 node.id,
-                options(&self.plan, large, number, (self.upkeep, self.healed)),
+                options(&self.plan, large, number, (self.background_work, self.healed)),
                 seed,
                 Arc::clone(&view),
                 held,
@@ -346,8 +349,8 @@ impl World {
     }
 
     /// Restarts all bulk machines with this background work.
-    pub(crate) fn restart_bulk(&mut self, upkeep: Upkeep) {
-        self.upkeep = upkeep;
+    pub(crate) fn restart_bulk(&mut self, background_work: BackgroundWork) {
+        self.background_work = background_work;
         for number in 0..self.plan.topology.nodes {
             if self.bulk(number).is_none() {
                 continue;
