@@ -713,7 +713,7 @@ pub enum Invalid {
     /// A set's clock must cover all of its dots.
     #[error("a dot that its set's clock does not cover")]
     UncoveredDot,
-    /// A list of operation ids must be a multiple of 16 bytes. A list of superseded ids holds at most eight.
+    /// A list of operation ids must be a multiple of 16 bytes. It holds at most 8 superseded or 9 retried ids.
     #[error("not a list of operation ids")]
     OperationIds,
     /// The archived versions of a set must belong to a `consensus` record, and be within the limits.

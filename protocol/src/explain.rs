@@ -399,7 +399,8 @@ impl Merged {
         let all = records.iter().flat_map(|record| &record.versions);
         let mut live: Vec<KeptVersion> =
             all.filter(|version| !is_replaced(version.dot)).copied().collect();
-        live.sort_unstable_by_key(|version| version.dot);
+        // An attempt that one record hides stays hidden in the merge.
+        live.sort_unstable_by_key(|version| (version.dot, !version.hidden));
         live.dedup_by_key(|version| version.dot);
         let all = records.iter().flat_map(|record| &record.deletions);
         let mut deletions: Vec<Dot> = all.map(|deletion| deletion.dot).collect();
@@ -433,7 +434,7 @@ impl Merged {
     }
 }
 
-/// The versions that a reader sees: all but open uploads.
+/// The written versions: all but open uploads.
 fn shown(versions: &[KeptVersion]) -> impl Iterator<Item = &KeptVersion> {
     versions.iter().filter(|version| !version.open)
 }
@@ -808,7 +809,7 @@ impl Siblings {
                 owners: owners_with(*report, version.dot),
             }
         };
-        Siblings(shown(&merged.live).map(sibling).collect())
+        Siblings(shown(&merged.live).filter(|version| !version.hidden).map(sibling).collect())
     }
 
     /// Whether there are siblings to resolve.

@@ -45,6 +45,6 @@ pub use rollup::Rollup;
 pub use session::{Session, SessionToken};
 pub use version::{
     Actor, Change, Clock, Deletion, Dot, EncodedSet, Finish, Found, LiveDigest, Mark, MintRefusal,
-    Minted, OperationId, Replaces, Run, SetDigest, Stamping, SupersededIds, Upload, Version,
-    VersionEdit, VersionSet, Versioning,
+    Minted, OperationId, Replaces, RetriedIds, Run, SetDigest, Stamping, SupersededIds, Upload,
+    Version, VersionEdit, VersionSet, Versioning,
 };

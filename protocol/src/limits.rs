@@ -49,6 +49,9 @@ pub const SIBLING_BYTES: usize = 4 * 1024 * 1024;
 /// it arrives within this many later writes and within [`RETRY_WINDOW_MS`].
 pub const SUPERSEDED_IDS: usize = 8;
 
+/// The number of retried operations whose ids a write inherits from its predecessors, however many other writes lie between them.
+pub const RETRIED_IDS: usize = 8;
+
 /// Operations whose outcomes a key of a `consensus` bucket remembers, at 25 bytes each. A later retry ends as "outcome unknown".
 pub const CONSENSUS_OPERATIONS: usize = 16;
 

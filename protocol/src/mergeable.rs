@@ -94,11 +94,16 @@ impl State {
         State::decode(state.clone()).map_err(|_| OperationRefusal::Unreadable)
     }
 
-    /// The join of the states of a set's live versions; `None` when nothing is live.
+    /// The join of the states of a set's live versions; `None` when nothing is live, or only hidden attempts of deleted operations are.
+    ///
+    /// Beside another version, a hidden attempt is joined too, because its state may have events that the other lacks.
     ///
     /// # Errors
     /// [`OperationRefusal::Unreadable`] when a value is not a state, or when two are of different kinds.
     pub fn of(set: &VersionSet) -> Result<Option<State>, OperationRefusal> {
+        if set.values().next().is_none() {
+            return Ok(None);
+        }
         let mut joined: Option<State> = None;
         for (_, version) in set.versions() {
             let state = State::from_version(version)?;

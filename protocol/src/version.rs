@@ -18,6 +18,7 @@ mod consensus;
 mod history;
 mod mint;
 mod packed;
+mod retried;
 mod set;
 mod upload;
 
@@ -32,6 +33,7 @@ pub use mint::{
     Change, Mark, MintRefusal, Minted, Replaces, Run, Stamping, choose_actor, mark_after_merge,
 };
 pub use packed::{PackedRest, PackedText, PackedVersion};
+pub use retried::RetriedIds;
 pub use set::{
     Deletion, EncodedSet, Found, LiveDigest, SetDigest, SupersededIds, Version, VersionSet,
 };

@@ -9,7 +9,7 @@
 //!
 //! One write can have two versions, *twins*, when a retry through another coordinator mints the same operation again. Both have the same
 //! value, and a reply contains only one of them under a clock that covers both. So in a reply a version accounts for its covered twins as
-//! well. In a record it does not: both versions are there until they are superseded.
+//! well. In a record it does not: both versions are there until they are superseded, or one is deleted.
 
 use std::collections::BTreeMap;
 
@@ -170,13 +170,26 @@ impl KeyOracle {
         all
     }
 
-    /// All versions that a record accounts for: live ones, covered deletes and expired versions, and their pasts. Live
-    /// dots that were never minted are skipped; `checkers::p3_siblings` reports them.
-    pub fn recorded(&self, seen: &Seen) -> Bits {
+    /// The live versions, the covered deletes and expired versions, and their pasts. Live dots that were never minted are skipped;
+    /// `checkers::p3_siblings` reports them.
+    pub fn history(&self, seen: &Seen) -> Bits {
         let live = seen.live.iter().filter_map(|dot| self.version_of(*dot));
-        let is_covered = |version: &usize| covers(&seen.clock, self.versions[*version].dot);
-        let deletes = self.deletes.iter().chain(&self.lapsed).copied().filter(is_covered);
-        self.closure(live.chain(deletes))
+        self.closure(live.chain(self.covered_deletes(seen)))
+    }
+
+    fn covered_deletes<'a>(&'a self, seen: &'a Seen) -> impl Iterator<Item = usize> + 'a {
+        let deletes = self.deletes.iter().chain(&self.lapsed).copied();
+        deletes.filter(|version| covers(&seen.clock, self.versions[*version].dot))
+    }
+
+    /// All versions that a record accounts for: its history, and the covered twins of deleted versions, which tombstone GC drops.
+    pub fn recorded(&self, seen: &Seen) -> Bits {
+        let mut all = self.history(seen);
+        if !self.twins.is_empty() {
+            let is_covered = |version: &usize| covers(&seen.clock, self.versions[*version].dot);
+            all.union_with(&self.with_twins(self.closure(self.covered_deletes(seen)), is_covered));
+        }
+        all
     }
 
     /// All versions that a reply accounts for: those of a record, and their covered twins with their pasts.

@@ -331,6 +331,9 @@ pub enum StoreRefusal {
     /// A delete that replaces nothing.
     #[error("there is nothing to delete")]
     NothingToDelete,
+    /// The record lacks writes that the context covers, and has a value that may be another attempt of one of them.
+    #[error("the record is behind the context")]
+    Behind,
     /// The upload to complete or abort is not open in this record.
     #[error("there is no such upload")]
     NoSuchUpload,

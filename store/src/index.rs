@@ -334,7 +334,7 @@ pub(crate) fn digested_entry(
         values,
         value_bytes,
         has_uploads: set.uploads().next().is_some(),
-        expires_at_ms: expiry(set),
+        expires_at_ms: set.expires_at_ms(),
         digest,
         set_digest: (!record.in_doubt).then(|| set.digest()),
         head: record.head(limits::LEFT_OUT_VALUE_BYTES).map(|head| HeadEntry {
@@ -375,13 +375,6 @@ fn totals<'a>(versions: impl Iterator<Item = &'a Version>) -> (u16, u64) {
     versions.fold((0, 0), |(values, bytes), version| {
         (values.saturating_add(1), bytes.saturating_add(version.size()))
     })
-}
-
-/// When the last live version expires. `None` if there is no version, or if one never expires, such as an open upload.
-pub(crate) fn expiry(set: &VersionSet) -> Option<u64> {
-    let expiries = set.versions().iter().map(|(_, version)| version.expires_at_ms);
-    // A single version that never expires makes it `None`.
-    expiries.collect::<Option<Vec<u64>>>()?.into_iter().max()
 }
 
 /// As [`summary`], without values that have expired at `wall_ms`.

@@ -303,6 +303,10 @@ pub enum StoreWrite {
         operation: OperationId,
         /// The value's metadata.
         about: About,
+        /// Another node may have an earlier attempt of this write.
+        is_retry: bool,
+        /// The coordinator can still fetch other replicas, so the store may answer [`StoreRefusal::Behind`](crate::StoreRefusal::Behind).
+        can_catch_up: bool,
     },
     /// A version set from another node, sent by replication, repair, hinted handoff or anti-entropy.
     Merge {
@@ -360,7 +364,14 @@ pub struct Proposal {
 impl StoreWrite {
     /// A client's write without metadata.
     pub fn update(replaces: Replaces, change: Change, operation: OperationId) -> StoreWrite {
-        StoreWrite::Update { replaces, change, operation, about: About::default() }
+        StoreWrite::Update {
+            replaces,
+            change,
+            operation,
+            about: About::default(),
+            is_retry: false,
+            can_catch_up: false,
+        }
     }
 
     /// The version set from another node, if there is one.

@@ -592,9 +592,13 @@ fn cells(copy: &KeptCopy) -> [String; 4] {
         KeptCopy::Other(_) => ["?".to_owned(), none(), none(), none()],
         KeptCopy::Record(record) => {
             let bytes: u64 = record.versions.iter().map(|version| version.bytes).sum();
+            let hidden = record.versions.iter().filter(|version| version.hidden).count();
             let holds = match record.live {
                 0 if record.is_promise() => "only a promise".to_owned(),
                 0 => "a tombstone".to_owned(),
+                live if hidden > 0 => {
+                    format!("{}, {hidden} hidden", units::plural(live.into(), "version"))
+                }
                 live => units::plural(live.into(), "version"),
             };
             [holds, units::count(bytes), record.sequence.to_string(), place(record)]

@@ -540,6 +540,7 @@ pub(crate) fn refusal_of(reason: StoreRefusal) -> ReplicaRefusal {
         StoreRefusal::TooManySiblings
         | StoreRefusal::MemoryFull
         | StoreRefusal::NothingToDelete
+        | StoreRefusal::Behind
         | StoreRefusal::NoSuchUpload
         | StoreRefusal::TooManyUploads
         | StoreRefusal::Changed

@@ -853,7 +853,7 @@ impl World {
             StoreWrite::Update { operation, change, .. } if knows(&held, operation, &change) => {
                 StoreEvent::Applied { token, set: held, minted: None, changed: false }
             }
-            StoreWrite::Update { replaces, change, operation, about } => {
+            StoreWrite::Update { replaces, change, operation, about, .. } => {
                 let actor = if matches!(change, Change::Begin { .. }) { 10 } else { 9 };
                 match held.mint_about(Actor(actor), replaces, change, operation, about) {
                     Ok(minted) => {

@@ -2,6 +2,7 @@
 
 use kvorum_node::engine::{EngineOptions, Input};
 use kvorum_node::limits::SILENCE_MS;
+use kvorum_protocol::limits::SUPERSEDED_IDS;
 use kvorum_protocol::message::{Request, RequestError, Response};
 use kvorum_protocol::{OperationId, Replaces};
 use kvorum_store::{PoisonReason, StoreEvent};
@@ -25,6 +26,63 @@ fn a_retry_at_the_same_coordinator_makes_no_second_version() {
     let done = put_done(cluster.call(owners[0], retry));
     assert!(done.retry_checked);
     assert_eq!(cluster.holdings(&key("k")), before);
+}
+
+/// Cuts off the first owner, and sends the attempts of one put to these owners in turn. Returns the cluster and the key's owners.
+fn attempts_beside_a_cut(coordinators: [usize; 2]) -> (Cluster, Vec<usize>) {
+    let mut cluster = Cluster::new(3);
+    let owners = cluster.owners(&key("k"));
+    for other in &owners[1..] {
+        cluster.cuts.extend([(owners[0], *other), (*other, owners[0])]);
+    }
+    let mut put = cluster.put_request(&key("k"), "stray", Replaces::Latest);
+    put.options.deadline_ms = 10_000;
+    for coordinator in coordinators {
+        let request = cluster.ask(owners[coordinator], Request::Put(put.clone()));
+        cluster.settle();
+        cluster.pass_ms(5_000);
+        cluster.pass_ms(5_000);
+        let has_succeeded = matches!(cluster.reply(request), Some(Response::Put(_)));
+        assert_eq!(has_succeeded, coordinator != 0);
+        put.options.retry = true;
+    }
+    (cluster, owners)
+}
+
+#[test]
+fn an_attempt_on_a_cut_off_owner_stays_hidden_after_many_writes_and_a_delete() {
+    let (mut cluster, owners) = attempts_beside_a_cut([0, 1]);
+    let stray = cluster.holdings(&key("k"))[0].clone().expect("the attempt is stored");
+    let shown = |cluster: &mut Cluster| -> Vec<_> {
+        let merged = cluster.holdings(&key("k"))[1].as_ref().unwrap().merge(&stray);
+        assert!(merged.version(stray.versions()[0].0).is_some(), "no write has covered it");
+        merged.values().map(|(_, version)| version.value.clone()).collect()
+    };
+    for _ in 0..3 * SUPERSEDED_IDS {
+        cluster.put(owners[1], &key("k"), "later", Replaces::Latest);
+    }
+    assert_eq!(shown(&mut cluster), ["later"]);
+
+    let delete = cluster.delete_request(&key("k"), Replaces::Latest);
+    cluster.call(owners[1], Request::Delete(delete));
+    assert!(shown(&mut cluster).is_empty());
+}
+
+#[test]
+fn a_cut_off_owner_stores_no_retry() {
+    let (mut cluster, _) = attempts_beside_a_cut([1, 0]);
+    assert_eq!(cluster.holdings(&key("k"))[0], None);
+}
+
+#[test]
+fn an_owner_with_a_stray_attempt_catches_up_before_a_write_with_a_newer_context() {
+    let (mut cluster, owners) = attempts_beside_a_cut([0, 1]);
+    let read = context(&cluster.get(owners[1], &key("k")).context);
+    cluster.cuts.clear();
+    let held = cluster.holdings(&key("k"));
+    assert_ne!(held[0], held[1], "the owner is behind");
+    cluster.put(owners[0], &key("k"), "new", read);
+    assert_eq!(values(&cluster.get(owners[0], &key("k"))), ["new"]);
 }
 
 #[test]

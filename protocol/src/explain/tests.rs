@@ -32,6 +32,7 @@ fn record(clock: &[(u64, u64)], live: &[Dot]) -> KeptRecord {
         bytes: 5,
         expires_at_ms: None,
         open: false,
+        hidden: false,
     };
     KeptRecord {
         ballots: None,
@@ -306,6 +307,16 @@ fn an_open_upload_is_no_sibling_and_no_reader_misses_it() {
         assert!(behind(&explanation).iter().all(|behind| !behind.shows));
         assert_eq!(explanation.siblings.0.len(), 1);
     }
+}
+
+#[test]
+fn a_hidden_attempt_is_no_sibling() {
+    let (value, attempt) = (dot(10, 1), dot(20, 1));
+    let mut merged = record(&[(10, 1), (20, 1)], &[value, attempt]);
+    merged.versions[1].hidden = true;
+    let cut_off = record(&[(20, 1)], &[attempt]);
+    let explanation = explain(&done([cut_off, merged.clone(), merged]));
+    assert_eq!(explanation.siblings.0.len(), 1);
 }
 
 #[test]

@@ -173,6 +173,8 @@ crate::wire_struct! {
         pub expires_at_ms: Option<u64>,
         /// Whether it is an open upload, which is invisible to readers.
         pub open: bool = false,
+        /// Whether it is a further attempt of a retried write, which readers of this record do not see.
+        pub hidden: bool = false,
     }
 }
 

@@ -16,6 +16,7 @@ use super::clock::{Actor, Clock, Dot, OperationId};
 use super::consensus::{Agreement, Floor};
 use super::history::{HistoryEntry, Versioning};
 use super::mint::Change;
+use super::retried::RetriedIds;
 use super::set::{SupersededIds, Version, VersionSet};
 use crate::about::About;
 use crate::codec::Surplus;
@@ -235,6 +236,7 @@ impl VersionSet {
         let version = |value, expires_at_ms, large: Option<Large>| Version {
             operation,
             superseded: SupersededIds::NONE,
+            retried: RetriedIds::NONE,
             value,
             expires_at_ms,
             large: large.map(Box::new),

@@ -9,6 +9,7 @@ use bytes::Bytes;
 use smallvec::SmallVec;
 
 use super::clock::{Actor, Clock, Dot, OperationId};
+use super::retried::RetriedIds;
 use super::set::{Deletion, SupersededIds, Version, VersionSet};
 use super::upload::{self, Finish};
 use crate::about::About;
@@ -340,6 +341,9 @@ impl VersionSet {
         set.clock.raise(dot);
         let knows_all = self.clock.descends(&covered);
         let superseded = superseded_ids(&replaced, &undone, knows_all);
+        let of_versions = replaced.iter().map(|(_, version)| &version.retried);
+        let of_deletions = undone.iter().map(|(_, deletion)| &deletion.retried);
+        let retried = RetriedIds::inherited(of_versions.chain(of_deletions));
         match content {
             Content::Value { bytes, large, expires_at_ms, about } => {
                 let version = Version {
@@ -350,6 +354,7 @@ impl VersionSet {
                     large,
                     about,
                     archived: None,
+                    retried,
                     surplus: Surplus::NONE,
                 };
                 set.add(dot, version);
@@ -357,7 +362,7 @@ impl VersionSet {
             Content::Nothing => {
                 // The clock still covers a dropped deletion, so merging drops it everywhere. Only its operation ids are lost.
                 set.deletions.truncate(limits::SUPERSEDED_IDS - 1);
-                let deletion = Deletion { operation, superseded, surplus: Surplus::NONE };
+                let deletion = Deletion { operation, superseded, retried, surplus: Surplus::NONE };
                 let place = set.deletions.partition_point(|entry| entry.0 < dot);
                 set.deletions.insert(place, (dot, deletion));
             }

@@ -8,6 +8,7 @@ use bytes::Bytes;
 use super::archive::{Archived, ArchivedManifest};
 use super::clock::{Actor, Clock, Dot, OperationId};
 use super::history::HistoryEntry;
+use super::retried::RetriedIds;
 use super::set::{SupersededIds, Version, VersionSet};
 use crate::about::{About, Description, Tag};
 use crate::codec::{DecodeError, Invalid, Reader, Surplus, Wire, Writer};
@@ -178,6 +179,7 @@ impl PackedVersion {
         let version = Version {
             operation,
             superseded: SupersededIds::NONE,
+            retried: RetriedIds::NONE,
             value: Bytes::new(),
             expires_at_ms: rest.expires_at_ms,
             large: None,

@@ -16,8 +16,9 @@
 //! **Encoding** is the same on the wire and in the log. Unknown fields are preserved, and a set is encoded only once ([`EncodedSet`]).
 //! - Set: `[clock, versions, deletions]`, then optionally the [`Agreement`] and the archived versions (`packed.rs`).
 //! - Clock: `[actor, counter, actor, counter, ...]`.
-//! - Version: `[actor, counter, operation, superseded, value, expiry or nil]`, then optionally `large`, write time and description.
-//! - Deletion: `[actor, counter, operation, superseded]`.
+//! - Version: `[actor, counter, operation, superseded, value, expiry or nil]`, then optionally `large`, write time, description and
+//!   `retried`.
+//! - Deletion: `[actor, counter, operation, superseded]`, then optionally `retried`.
 
 use std::cmp::{Ordering, Reverse};
 use std::ops::Deref;
@@ -29,6 +30,7 @@ use smallvec::SmallVec;
 use super::archive::Archived;
 use super::clock::{Clock, Dot, OperationId};
 use super::consensus::Agreement;
+use super::retried::RetriedIds;
 use crate::about::About;
 use crate::codec::{
     DecodeError, Invalid, Reader, Surplus, Wire, WireFields, Writer, decode, encode,
@@ -53,6 +55,8 @@ pub struct Version {
     pub archived: Option<Box<Archived>>,
     /// The value's metadata.
     pub about: About,
+    /// The retried operations among this write and its predecessors.
+    pub retried: RetriedIds,
     /// Fields of a later version of this format.
     pub surplus: Surplus,
 }
@@ -92,8 +96,26 @@ pub struct Deletion {
     pub operation: OperationId,
     /// The operations that it replaced.
     pub superseded: SupersededIds,
+    /// The retried operations among this delete and its predecessors.
+    pub retried: RetriedIds,
     /// Fields of a later version of this format.
     pub surplus: Surplus,
+}
+
+/// The operation ids of a live version or an unreplaced delete.
+struct Operations<'a> {
+    dot: Dot,
+    own: OperationId,
+    superseded: &'a SupersededIds,
+    retried: &'a RetriedIds,
+}
+
+impl Operations<'_> {
+    /// Whether the write is known to have replaced the operation, directly or through other writes.
+    fn has_replaced(&self, operation: OperationId) -> bool {
+        self.superseded.contains(operation)
+            || (operation != self.own && self.retried.contains(operation))
+    }
 }
 
 /// The result of looking up an operation id in a set.
@@ -213,15 +235,12 @@ impl VersionSet {
         if self.versions.len() + self.deletions.len() < 2 || self.agreement.is_some() {
             return false;
         }
-        let by = |operation, superseded: &SupersededIds| {
-            superseded.contains(version.operation) && !self.remembers(operation)
-        };
-        self.versions.iter().any(|(_, other)| by(other.operation, &other.superseded))
-            || self.deletions.iter().any(|(_, other)| by(other.operation, &other.superseded))
+        self.operations()
+            .any(|other| other.has_replaced(version.operation) && !self.remembers(other.own))
     }
 
     fn remembers(&self, operation: OperationId) -> bool {
-        self.memories().any(|(_, superseded)| superseded.contains(operation))
+        self.operations().any(|write| write.has_replaced(operation))
     }
 
     /// The deletes that nothing has replaced, ascending by dot.
@@ -269,14 +288,24 @@ impl VersionSet {
         self.versions.is_empty() && !self.is_empty()
     }
 
+    /// When the last live version expires. `None` if there is none, or if one never expires, such as an open upload. A hidden attempt of a
+    /// replaced write counts as expired, so that tombstone GC removes it with the delete or the value that hides it.
+    pub fn expires_at_ms(&self) -> Option<u64> {
+        let mut last_ms = None;
+        for (_, version) in &self.versions {
+            let is_hidden = !version.is_open() && self.is_replaced(version);
+            let at_ms = if is_hidden { 0 } else { version.expires_at_ms? };
+            last_ms = last_ms.max(Some(at_ms));
+        }
+        last_ms
+    }
+
     /// Converts the set to a tombstone if it has live versions and all have expired by `wall_ms`. The tombstone has the same clock, so
     /// merging it removes those versions on any replica. A record with ballots changes only by consensus.
     pub fn expired(&self, wall_ms: u64) -> Option<VersionSet> {
-        let has_expired =
-            |version: &Version| version.expires_at_ms.is_some_and(|at_ms| at_ms <= wall_ms);
-        let all_have = self.versions.iter().all(|(_, version)| has_expired(version));
+        let has_expired = self.expires_at_ms().is_some_and(|at_ms| at_ms <= wall_ms);
         let tombstone = || VersionSet { versions: Versions::new(), ..self.clone() };
-        (all_have && !self.versions.is_empty() && self.agreement.is_none()).then(tombstone)
+        (has_expired && self.agreement.is_none()).then(tombstone)
     }
 
     /// The approximate size of the live values in the record.
@@ -294,10 +323,7 @@ impl VersionSet {
         if let Some((dot, _)) = deleted {
             return Some(Found::Deleted(*dot));
         }
-        let by = self
-            .memories()
-            .find(|(_, superseded)| superseded.contains(operation))
-            .map(|(dot, _)| dot)?;
+        let by = self.operations().find(|write| write.has_replaced(operation))?.dot;
         Some(Found::Superseded { by })
     }
 
@@ -305,13 +331,20 @@ impl VersionSet {
     /// does not find it, and the response to its retry must say so.
     pub fn operation_ids_full(&self) -> bool {
         self.deletions.len() >= crate::limits::SUPERSEDED_IDS
-            || self.memories().any(|(_, superseded)| superseded.is_full())
+            || self.operations().any(|write| write.superseded.is_full())
     }
 
-    /// The lists of replaced operations, with the write that each belongs to.
-    fn memories(&self) -> impl Iterator<Item = (Dot, &SupersededIds)> {
-        let versions = self.versions.iter().map(|(dot, version)| (*dot, &version.superseded));
-        versions.chain(self.deletions.iter().map(|(dot, deletion)| (*dot, &deletion.superseded)))
+    /// The operation ids of each version, and then of each delete.
+    fn operations(&self) -> impl Iterator<Item = Operations<'_>> {
+        let versions = self.versions.iter().map(|(dot, version)| {
+            let Version { operation, superseded, retried, .. } = version;
+            Operations { dot: *dot, own: *operation, superseded, retried }
+        });
+        let deletions = self.deletions.iter().map(|(dot, deletion)| {
+            let Deletion { operation, superseded, retried, .. } = deletion;
+            Operations { dot: *dot, own: *operation, superseded, retried }
+        });
+        versions.chain(deletions)
     }
 }
 
@@ -602,7 +635,8 @@ impl Wire for (Dot, Version) {
         let About { written_ms, description } = &version.about;
         // Omit trailing empty fields.
         let appended = match version {
-            _ if version.surplus.count() > 0 || description.is_some() => 3,
+            _ if version.surplus.count() > 0 || !version.retried.is_empty() => 4,
+            _ if description.is_some() => 3,
             _ if written_ms.is_some() => 2,
             _ => u32::from(version.large.is_some()),
         };
@@ -621,6 +655,9 @@ impl Wire for (Dot, Version) {
         if appended > 2 {
             description.write(writer);
         }
+        if appended > 3 {
+            version.retried.write(writer);
+        }
         writer.encoded(version.surplus.encoded());
     }
 
@@ -634,6 +671,7 @@ impl Wire for (Dot, Version) {
         let large = reader.field_or(&mut fields, || None)?;
         let written_ms = reader.field_or(&mut fields, || None)?;
         let about = About { written_ms, description: reader.field_or(&mut fields, || None)? };
+        let retried = reader.field_or(&mut fields, || RetriedIds::NONE)?;
         let surplus = reader.close_keeping(fields)?;
         Ok((
             dot,
@@ -645,6 +683,7 @@ impl Wire for (Dot, Version) {
                 large,
                 archived: None,
                 about,
+                retried,
                 surplus,
             },
         ))
@@ -670,10 +709,15 @@ impl Wire for Versions {
 impl Wire for (Dot, Deletion) {
     fn write(&self, writer: &mut Writer<'_>) {
         let (dot, deletion) = self;
-        writer.array(Dot::COUNT + 2 + deletion.surplus.count());
+        // Omit the trailing field if it is empty.
+        let has_retried = deletion.surplus.count() > 0 || !deletion.retried.is_empty();
+        writer.array(Dot::COUNT + 2 + u32::from(has_retried) + deletion.surplus.count());
         dot.write_fields(writer);
         deletion.operation.write(writer);
         deletion.superseded.write(writer);
+        if has_retried {
+            deletion.retried.write(writer);
+        }
         writer.encoded(deletion.surplus.encoded());
     }
 
@@ -682,8 +726,9 @@ impl Wire for (Dot, Deletion) {
         let dot = Dot::read_fields(reader, &mut fields)?;
         let operation = reader.field(&mut fields)?;
         let superseded = reader.field(&mut fields)?;
+        let retried = reader.field_or(&mut fields, || RetriedIds::NONE)?;
         let surplus = reader.close_keeping(fields)?;
-        Ok((dot, Deletion { operation, superseded, surplus }))
+        Ok((dot, Deletion { operation, superseded, retried, surplus }))
     }
 }
 
@@ -814,13 +859,11 @@ impl EncodedSet {
 
 /// A generous estimate of the encoded size, because growing the buffer would copy the values again.
 fn size_estimate(set: &VersionSet) -> usize {
-    let versions = set.versions().iter().map(|(_, version)| {
-        version.record_bytes() + version.about.bytes() + 16 * version.superseded.len()
-    });
-    let deletions = set.deletions().iter().map(|(_, deletion)| 16 * deletion.superseded.len());
+    let versions = set.versions().iter().map(|(_, it)| it.record_bytes() + it.about.bytes());
+    let ids = set.operations().map(|write| WIDTH * (write.superseded.len() + write.retried.len()));
     let heads = 56 * (set.versions().len() + set.deletions().len()) + 18 * set.clock().len() + 16;
     let agreement = set.agreement().map_or(0, |it| 73 + it.recent.len() + 12 * it.history.len());
-    versions.sum::<usize>() + deletions.sum::<usize>() + heads + agreement
+    versions.sum::<usize>() + ids.sum::<usize>() + heads + agreement
 }
 
 impl Deref for EncodedSet {

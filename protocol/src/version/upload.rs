@@ -21,6 +21,7 @@ use bytes::Bytes;
 
 use super::clock::{Actor, Clock, Dot, OperationId};
 use super::mint::{Content, MintRefusal, Minted, Replaces};
+use super::retried::RetriedIds;
 use super::set::{SupersededIds, Version, VersionSet};
 use crate::about::About;
 use crate::codec::{self, Surplus};
@@ -122,6 +123,7 @@ impl VersionSet {
         let version = Version {
             operation,
             superseded: SupersededIds::NONE,
+            retried: RetriedIds::NONE,
             value: codec::encode(&self.tips()),
             expires_at_ms: None,
             large: Some(Box::new(Large::Open { begun_ms })),

@@ -148,13 +148,17 @@ fn a_newer_writers_field_is_kept_in_what_is_stored() {
 
 #[test]
 fn a_newer_writers_field_of_a_version_survives_mint_and_merge() {
-    // The last known field is written only for values with a description.
-    let (dot, version) = samples::uploads().versions()[1].clone();
+    // The last known field is written only for keys that have had a retry.
+    let set = samples::uploads();
+    let mut minted =
+        kvorum_protocol::Minted { dot: set.versions()[1].0, set, replaced: Vec::new() };
+    minted.note_retry();
+    let old = minted.set;
+    let (dot, version) = old.versions()[1].clone();
     let pair = with_surplus(&encode(&(dot, version)));
     let (dot, version) =
         decode::<(kvorum_protocol::Dot, kvorum_protocol::Version)>(pair).expect("decodes");
     assert_eq!((version.surplus.count(), &version.about), (1, &samples::about()));
-    let old = samples::uploads();
     let mut versions = old.versions().to_vec();
     versions[1] = (dot, version);
     let newer = VersionSet::from_parts(

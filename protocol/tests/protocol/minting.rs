@@ -1,8 +1,11 @@
 //! Minting: which versions a write replaces, which operation ids it keeps, and when it is rejected.
 
 use bytes::Bytes;
-use kvorum_protocol::codec::Surplus;
-use kvorum_protocol::limits::{SIBLING_BYTES, SIBLINGS, SUPERSEDED_IDS, UPLOAD_CLOCK_ENTRIES};
+use kvorum_protocol::codec::{Surplus, decode, encode};
+use kvorum_protocol::limits::{
+    RETRIED_IDS, SIBLING_BYTES, SIBLINGS, SUPERSEDED_IDS, UPLOAD_CLOCK_ENTRIES,
+};
+use kvorum_protocol::mergeable::{Operation, State};
 use kvorum_protocol::{
     Actor, Change, Clock, Coding, ContentHash, Dot, Finish, Found, LiveDigest, Manifest,
     MintRefusal, Minted, OperationId, Part, PartId, Replaces, Upload, VersionSet,
@@ -107,6 +110,71 @@ fn the_last_eight_operations_are_remembered_and_a_full_list_is_reported() {
     assert_eq!(set.find_operation(operation(1)), None);
     assert!(matches!(set.find_operation(operation(2)), Some(Found::Superseded { .. })));
     assert!(matches!(set.find_operation(operation(100)), Some(Found::Live(_))));
+}
+
+fn retried_put(set: &VersionSet, number: usize) -> VersionSet {
+    let mut minted = put(set, A, Replaces::Latest, number);
+    minted.note_retry();
+    minted.set
+}
+
+#[test]
+fn only_other_retries_make_a_key_forget_a_retried_operation() {
+    let stray = put(&VersionSet::empty(), B, Replaces::Latest, 1).set;
+    let shows_stray = |set: &VersionSet| {
+        assert_eq!(decode::<VersionSet>(encode(set)).as_ref(), Ok(set));
+        set.merge(&stray).values().any(|(_, version)| version.operation == operation(1))
+    };
+    let mut set = retried_put(&VersionSet::empty(), 1);
+    assert!(shows_stray(&set), "a write does not hide itself");
+    for number in 100..200 {
+        set = put(&set, A, Replaces::Latest, number).set;
+        assert!(!shows_stray(&set), "{number}");
+        if number % 10 == 0 {
+            set = delete(&set, A, Replaces::Latest, number + 1_000).set;
+            assert!(!shows_stray(&set), "{number}");
+        }
+    }
+    for number in 2..=RETRIED_IDS {
+        set = retried_put(&set, number);
+    }
+    set = put(&set, A, Replaces::Latest, 200).set;
+    assert!(!shows_stray(&set));
+    assert!(matches!(set.find_operation(operation(1)), Some(Found::Superseded { .. })));
+
+    set = put(&retried_put(&set, 201), A, Replaces::Latest, 202).set;
+    assert_eq!(set.versions()[0].1.retried.len(), RETRIED_IDS);
+    assert!(shows_stray(&set));
+}
+
+#[test]
+fn a_deleted_counter_stays_deleted_beside_a_hidden_attempt() {
+    let increment = |set: &VersionSet, actor, number| {
+        let change = Change::Operation(Box::new(Operation::Increment { by: 5 }));
+        set.mint(actor, Replaces::Latest, change, operation(number)).expect("minted").set
+    };
+    let stray = increment(&VersionSet::empty(), B, 1);
+    let deleted = delete(&increment(&VersionSet::empty(), A, 1), A, Replaces::Latest, 2).set;
+    let merged = deleted.merge(&stray);
+    assert_eq!(State::of(&merged), Ok(None));
+    let shown = |set: &VersionSet| State::of(set).expect("readable").map(|state| state.shown());
+    assert_eq!(shown(&increment(&merged, B, 3)), shown(&increment(&deleted, A, 3)));
+}
+
+#[test]
+fn a_hidden_attempt_does_not_keep_its_key_from_expiring() {
+    let stray = put(&VersionSet::empty(), B, Replaces::Latest, 1).set;
+    let short = Change::Value { bytes: Bytes::new(), expires_at_ms: Some(9) };
+    let replaced =
+        retried_put(&VersionSet::empty(), 1).mint(A, Replaces::Latest, short, operation(2));
+    let merged = replaced.expect("minted").set.merge(&stray);
+    assert_eq!((merged.live(), merged.expires_at_ms()), (2, Some(9)));
+    assert!(merged.expired(8).is_none());
+    assert!(merged.expired(9).expect("it has expired").merge(&stray).is_tombstone());
+
+    let deleted = delete(&retried_put(&VersionSet::empty(), 1), A, Replaces::Latest, 2).set;
+    let tombstone = deleted.merge(&stray).expired(0).expect("nothing is shown");
+    assert!(tombstone.is_tombstone() && tombstone.find_operation(operation(1)).is_some());
 }
 
 #[test]

@@ -186,7 +186,7 @@ const GREETINGS: &[&str] = &["hello", "welcome", "refused", "hello-with-token"];
 /// Messages that gained fields after a release, with the number of their newest file.
 const APPENDED: &[(&str, u32)] = &[
     ("status-response", 7),
-    ("why-response", 5),
+    ("why-response", 6),
     ("get-response", 3),
     ("batch-get-response", 3),
     ("in-session-response", 3),
@@ -529,6 +529,7 @@ fn messages_of_older_releases_decode_with_defaults() {
     cluster.members.iter_mut().for_each(|member| member.is_unlisted = false);
     assert_eq!(decode_older::<Response>("cluster-response-1"), Response::Cluster(cluster));
     let mut why = samples::why::why_done();
+    assert_eq!(decode_older::<Response>("why-response-5"), Response::Why(why.clone()));
     if let KeptCopy::Record(record) = &mut why.testimonies[0].owned {
         record.ballots = None;
     }

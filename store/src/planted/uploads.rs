@@ -3,7 +3,7 @@
 use kvorum_protocol::codec::Surplus;
 use kvorum_protocol::{
     About, Actor, Change, Clock, Dot, EncodedSet, Large, OperationId, Record, RecordKey, Replaces,
-    SupersededIds, Version, VersionSet,
+    RetriedIds, SupersededIds, Version, VersionSet,
 };
 
 use super::Planted;
@@ -67,6 +67,7 @@ impl UploadBug {
         let open = Version {
             operation: OperationId(0),
             superseded: SupersededIds::NONE,
+            retried: RetriedIds::NONE,
             value: bytes::Bytes::new(),
             expires_at_ms: None,
             large: Some(Box::new(Large::Open { begun_ms: 0 })),

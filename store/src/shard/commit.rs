@@ -20,7 +20,6 @@ use super::tombstones::Tombstones;
 use super::{Life, Shard};
 use crate::event::{PoisonReason, StoreEvent};
 use crate::files::FileError;
-use crate::index::expiry;
 use crate::job::{CommitJob, Committed};
 use crate::limits;
 use crate::log::{EntryBody, Location, LogEntry};
@@ -218,7 +217,7 @@ impl Shard {
         if record.set.is_tombstone() {
             none.remove(&place);
             looked_at.remove(&place);
-        } else if let Some(at_ms) = expiry(&record.set) {
+        } else if let Some(at_ms) = record.set.expires_at_ms() {
             for until_ms in [none, looked_at].into_iter().filter_map(|known| known.get_mut(&place))
             {
                 *until_ms = at_ms.min(*until_ms);

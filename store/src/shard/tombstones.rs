@@ -15,7 +15,6 @@ use super::backlog::Region;
 use super::lists::Listing;
 use super::table::Slot;
 use crate::event::{ReadError, StoreEvent, StoreRefusal};
-use crate::index::expiry;
 use crate::job::TombstoneOverlay;
 use crate::log::EntryBody;
 use crate::manifest::Partition;
@@ -65,14 +64,14 @@ impl Shard {
         let expired_by_ms = self.now.wall_ms.saturating_sub(range.expired_ms);
         let is_spent = |record: &Record| {
             record.set.is_tombstone()
-                || expiry(&record.set).is_some_and(|at_ms| at_ms <= expired_by_ms)
+                || record.set.expires_at_ms().is_some_and(|at_ms| at_ms <= expired_by_ms)
         };
         let region = Region::new(Space::Owned, range.class, range.partition);
         self.table.prefetch_slots(self.unindexed.region(region).iter());
         let entries = self.unindexed.region(region).iter().map(|slot| self.table.entry(*slot));
         let known = entries.map(|entry| {
             let record = entry.body.record();
-            let expires_at_ms = record.and_then(|record| expiry(&record.set));
+            let expires_at_ms = record.and_then(|record| record.set.expires_at_ms());
             TombstoneOverlay {
                 key: entry.key.to_index_bytes().into(),
                 is_spent: record.is_some_and(|record| is_spent(record)),

@@ -56,10 +56,17 @@ impl Shard {
         let is_copy = matches!(write, StoreWrite::Copy { .. });
         let is_rewrite = matches!(write, StoreWrite::Rewrite { .. });
         let applied = match write {
-            StoreWrite::Update { replaces, change, operation, about } => {
+            StoreWrite::Update {
+                replaces: Replaces::Context { context },
+                can_catch_up: true,
+                ..
+            } if current.is_some_and(|record| record.set.is_behind_beside_value(&context)) => {
+                Err(StoreRefusal::Behind)
+            }
+            StoreWrite::Update { replaces, change, operation, about, is_retry, .. } => {
                 let shown = bug.and_then(|bug| bug.shown(&key, current));
                 let current = shown.as_ref().or(current);
-                self.mint(slot, current, (replaces, change), operation, about)
+                self.mint(slot, current, (replaces, change), operation, about, is_retry)
             }
             StoreWrite::Merge { set }
             | StoreWrite::Copy { set }
@@ -115,6 +122,7 @@ impl Shard {
         (replaces, change): (Replaces, Change),
         operation: OperationId,
         about: About,
+        is_retry: bool,
     ) -> Result<Applied, StoreRefusal> {
         if let Some(record) = current
             && knows(&record.set, operation, &change)
@@ -136,7 +144,7 @@ impl Shard {
         let usable = mark.filter(|_| !is_of_upload);
         let actor = choose_actor(usable, run, || Actor(self.actors.next_u64()));
         let actor = planted::actor(self.options.planted, self.store_id, set, actor);
-        let minted =
+        let mut minted =
             set.mint_about(actor, replaces, change, operation, about).map_err(|refusal| {
                 match refusal {
                     MintRefusal::TooManySiblings => StoreRefusal::TooManySiblings,
@@ -146,6 +154,9 @@ impl Shard {
                     MintRefusal::Operation(refusal) => StoreRefusal::Operation(refusal),
                 }
             })?;
+        if is_retry {
+            minted.note_retry();
+        }
         // Overwriting drops a replica's mark. If two coordinators took turns, each write would then add an actor to the vector clock.
         let is_continued = matches!(minted.replaced[..], [last] if last.actor == actor);
         let is_cold = slot.is_some_and(|slot| self.table.entry(slot).noted.is_none());

@@ -255,6 +255,7 @@ fn record_json(report: &KeyReport<'_>, record: &KeptRecord) -> Value {
             "operation": version.operation.to_string(),
             "bytes": version.bytes,
             "expires_at_ms": version.expires_at_ms,
+            "hidden": version.hidden,
         })
     });
     let deletions = record.deletions.iter().map(|deletion| {

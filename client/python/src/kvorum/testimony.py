@@ -68,6 +68,8 @@ class KeptVersion:
     expires_at_ms: int | None
     open: bool = False
     """Whether this is an unfinished upload."""
+    hidden: bool = False
+    """Whether this is a further attempt of a retried write, which readers do not see."""
 
 
 @dataclass(frozen=True)

@@ -9,7 +9,7 @@
 //!   a retry? look for an earlier attempt (retry_lookup.rs) ── found ──┐
 //!     │                                                               │
 //!   the local store mints a dot                       the local store merges that record
-//!     │   └─ nothing here to delete or complete?                      │
+//!     │   └─ nothing here to delete or complete, or a newer context?  │
 //!     │      fetch the other replicas, then mint                      │
 //!     │                                                               │
 //!   replicate: send the record to the other owners <──────────────────┘
@@ -109,6 +109,8 @@ enum Phase {
     Applying { earlier: Option<Found> },
     /// The local store lacks the value to delete or the upload to end, and is catching up from other nodes.
     Searching,
+    /// The local store is behind the write's context, and a get repairs it.
+    CatchingUp,
     /// The local store holds the write. Durable copies are counted.
     Replicating(Applied),
 }
@@ -145,6 +147,8 @@ pub(crate) struct Put {
     retry_checked: bool,
     /// The other replicas were already searched for the value to delete or the upload to end.
     has_searched: bool,
+    /// The other replicas were already read for the writes that the context covers.
+    has_caught_up: bool,
     answered: bool,
     /// The revision of the catalog under which the request was admitted.
     catalog_revision: u64,
@@ -181,6 +185,7 @@ impl Put {
             silent: Owners::new(),
             retry_checked: true,
             has_searched: false,
+            has_caught_up: false,
             answered: false,
             catalog_revision: context.view.position().revision,
             request: Some(request),
@@ -205,6 +210,7 @@ impl Put {
         if self.write.retry {
             let sought = LookupTarget::Operation(self.write.operation, self.write.rule);
             let lookup = RetryLookup::start(turn, &self.write.place, sought, self.deadline_ns);
+            let lookup = lookup.hearing_at_least(self.write.w);
             self.phase = Phase::LookingUp(lookup);
             return Progress::Waiting;
         }
@@ -263,15 +269,20 @@ impl Put {
             return self.fail(turn, RequestError::Unavailable { needed, got, causes });
         }
         self.phase = Phase::Applying { earlier: None };
-        // Only a delete or the end of an upload can get here twice, after a search. Other changes need not be kept.
-        let kept = match self.write.change.is_of_upload() {
+        let has_context = matches!(self.write.replaces, Replaces::Context { .. });
+        let can_catch_up = has_context && !self.has_caught_up && self.is_owner(turn);
+        // A write can get here again after a search, or after catching up. Other changes need not be kept.
+        let kept = match can_catch_up || self.write.change.is_of_upload() {
             true => self.write.change.clone(),
             false => Change::Delete,
         };
         let change = std::mem::replace(&mut self.write.change, kept);
         let Write { replaces, operation, about, .. } = &self.write;
         let (replaces, operation, about) = (replaces.clone(), *operation, about.clone());
-        self.apply(turn, StoreWrite::Update { replaces, change, operation, about });
+        let is_retry = self.write.retry;
+        let update =
+            StoreWrite::Update { replaces, change, operation, about, is_retry, can_catch_up };
+        self.apply(turn, update);
         Progress::Waiting
     }
 
@@ -293,6 +304,9 @@ impl Put {
         let Phase::Applying { earlier } = &self.phase else { return Progress::Waiting };
         if self.answered {
             return Progress::Done;
+        }
+        if reason == StoreRefusal::Behind {
+            return self.catch_up(turn);
         }
         let finds_nothing = reason == StoreRefusal::NothingToDelete;
         if (finds_nothing || reason == StoreRefusal::NoSuchUpload) && !self.has_searched {
@@ -466,7 +480,7 @@ impl Machine for Put {
             }
             (Phase::LookingUp(lookup), PeerMessage::Fetched { outcome, rebuilding, .. }) => {
                 lookup.note_handovers(turn, from);
-                let result = lookup.receive(from, outcome, rebuilding);
+                let result = lookup.handle_reply(turn, from, outcome, rebuilding);
                 self.follow(turn, result)
             }
             (Phase::Replicating(_), PeerMessage::Replicated { outcome, held_for }) => {
@@ -518,6 +532,7 @@ impl Machine for Put {
             Phase::CheckingClock(_)
             | Phase::LookingUp(_)
             | Phase::Reading { .. }
+            | Phase::CatchingUp
             | Phase::Searching => {
                 self.hand_off(turn);
                 Progress::Done
@@ -541,7 +556,7 @@ impl Machine for Put {
                 self.follow(turn, result)
             }
             _ if !is_over => self.handle_timeout(turn),
-            Phase::LookingUp(_) | Phase::Reading { .. } | Phase::Searching => {
+            Phase::LookingUp(_) | Phase::Reading { .. } | Phase::CatchingUp | Phase::Searching => {
                 self.hand_off(turn);
                 self.fail(turn, RequestError::DeadlineExceeded)
             }
@@ -589,6 +604,7 @@ pub(super) fn refusal_of(reason: StoreRefusal) -> RequestError {
             limit: bounds::CLOCK_ENTRIES as u64,
         },
         StoreRefusal::Closing => RequestError::Stopping,
+        StoreRefusal::Behind => unreachable!("the write catches up instead"),
         StoreRefusal::Changed => unreachable!("no update says what a record has to be"),
     }
 }

@@ -110,7 +110,7 @@ pub(crate) fn finds(set: &VersionSet, rule: MergeRule, wall_ms: u64) -> bool {
     match rule {
         MergeRule::Siblings | MergeRule::Consensus => unexpired(set, wall_ms).next().is_some(),
         MergeRule::LossyLww => winner(set, wall_ms).is_some(),
-        _ => !set.versions().is_empty(),
+        _ => set.values().next().is_some(),
     }
 }
 

@@ -6,10 +6,12 @@
 //!
 //! "Not found" is certain only if all nodes replied, no list of ids was full, and no hint was delivered between the replies
 //! (see `get/fallbacks.rs`).
-//! Otherwise the write still proceeds, so that one slow owner does not block it, and the response says that the check was incomplete. Two
-//! dots of one operation collapse into one version when they are merged.
+//! Otherwise the write still proceeds, so that one slow owner does not block it, and the response says that the check was incomplete. Readers
+//! see one version for two dots of one operation, and none once it is replaced (`protocol/src/version/retried.rs`).
 //!
-//! The lookup does not wait for silent nodes, because the usual reason for a retry is that the first coordinator has just died.
+//! The lookup does not wait for silent nodes, because the usual reason for a retry is that the first coordinator has just died. But it
+//! does wait until W nodes have replied. With fewer the write would fail anyway, and would leave an attempt on a node that is cut off. If an
+//! earlier attempt then succeeded, no record would remember that there was a retry.
 //!
 //! A coordinator also uses this lookup when it must end an upload that it has no record of.
 
@@ -74,6 +76,9 @@ pub(crate) struct RetryLookup {
     deadline_ns: u64,
     owners: Owners,
     answers: Quorum,
+    /// The nodes that have replied in any way, and how many must before silent ones are passed over.
+    replied: Owners,
+    least_replies: usize,
     /// The merge of all records received.
     heard: VersionSet,
     /// A record's list of operation ids is full, so this id may have been evicted.
@@ -109,6 +114,8 @@ impl RetryLookup {
             deadline_ns,
             owners: place.owners.clone(),
             answers: Quorum::new(all.len(), &all, |node| turn.reaches(node)),
+            replied: Owners::new(),
+            least_replies: 0,
             heard: VersionSet::empty(),
             has_full_list: false,
             may_hide,
@@ -119,6 +126,15 @@ impl RetryLookup {
         turn.wake_at(until_ns.min(turn.now.after_ms(limits::SILENCE_MS)));
         turn.store(StoreRequest::Read { token: turn.token, key: lookup.record_at(turn.me) });
         lookup
+    }
+
+    /// Makes the lookup wait for silent nodes until this many have replied, this one included.
+    pub(crate) fn hearing_at_least(self, least_replies: usize) -> RetryLookup {
+        RetryLookup { least_replies, ..self }
+    }
+
+    fn has_heard_enough(&self) -> bool {
+        self.replied.len() >= self.least_replies
     }
 
     /// The key under which a node stores the record: as a replica or as a hint.
@@ -157,7 +173,7 @@ impl RetryLookup {
 
     fn pass_over_silent(&mut self, turn: &Turn<'_>) -> LookupResult {
         for node in self.answers.awaited() {
-            if turn.peers.is_silent(node, turn.now.mono_ns) {
+            if self.has_heard_enough() && turn.peers.is_silent(node, turn.now.mono_ns) {
                 self.answers.fail(node, OwnerCause::TimedOut);
             }
         }
@@ -171,13 +187,24 @@ impl RetryLookup {
             && turn.peers.may_have_handed_over_after(node, self.asked_ns);
     }
 
-    /// Handles one node's read result.
-    pub(crate) fn receive(
+    /// Handles another node's read result.
+    pub(crate) fn handle_reply(
         &mut self,
+        turn: &Turn<'_>,
         node: NodeId,
         outcome: FetchOutcome,
         rebuilding: bool,
     ) -> LookupResult {
+        match self.receive(node, outcome, rebuilding) {
+            LookupResult::Searching => self.pass_over_silent(turn),
+            result => result,
+        }
+    }
+
+    fn receive(&mut self, node: NodeId, outcome: FetchOutcome, rebuilding: bool) -> LookupResult {
+        if !self.replied.contains(&node) {
+            self.replied.push(node);
+        }
         match outcome {
             FetchOutcome::Held { set } => {
                 self.heard.merge_into(&set);
@@ -212,10 +239,12 @@ impl RetryLookup {
 
     /// Handles the timer: stops waiting for silent nodes, and for all nodes halfway to the deadline.
     pub(crate) fn handle_timeout(&mut self, turn: &mut Turn<'_>) -> LookupResult {
-        if turn.now.mono_ns >= self.until_ns {
+        let is_late = turn.now.mono_ns >= self.until_ns;
+        if is_late && self.has_heard_enough() {
             return LookupResult::NotFound { certain: false };
         }
-        turn.wake_at(self.until_ns.min(turn.now.after_ms(limits::SILENCE_MS)));
+        let end_ns = if is_late { self.deadline_ns } else { self.until_ns };
+        turn.wake_at(end_ns.min(turn.now.after_ms(limits::SILENCE_MS)));
         self.pass_over_silent(turn)
     }
 

@@ -7,6 +7,8 @@
 //!
 //! The request changes nothing and transfers no values. The client interprets the reports with `kvorum_protocol::explain`.
 
+use std::collections::BTreeSet;
+
 use kvorum_antientropy::leaf_of;
 use kvorum_protocol::message::{
     KeptBallots, KeptCopy, KeptDeletion, KeptRecord, KeptVersion, LayoutHash, LayoutLabel, LeafSum,
@@ -319,12 +321,14 @@ fn kept(inspection: Inspection) -> KeptCopy {
 
 fn record_of(record: &Record, inspection: &Inspection, place: Option<LogPlace>) -> KeptRecord {
     let set = &record.set;
+    let shown = BTreeSet::from_iter(set.values().map(|(dot, _)| *dot));
     let version = |(dot, version): &(kvorum_protocol::Dot, kvorum_protocol::Version)| KeptVersion {
         dot: *dot,
         operation: version.operation,
         bytes: version.size(),
         expires_at_ms: version.expires_at_ms,
         open: version.is_open(),
+        hidden: !version.is_open() && !shown.contains(dot),
     };
     let deletions = set.deletions().iter();
     KeptRecord {

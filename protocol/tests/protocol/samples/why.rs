@@ -22,6 +22,7 @@ fn record() -> KeptRecord {
             bytes: 5,
             expires_at_ms: Some(1_900_000_000_000),
             open: false,
+            hidden: false,
         }],
         live: 1,
         deletions: vec![KeptDeletion { dot: Dot::new(Actor(9), 1), operation: OPERATION }],

@@ -364,7 +364,7 @@ impl World {
             // For a `latest` write, the past consists of the versions that the coordinator reports as replaced.
             None => {
                 let replaced = minted.replaced.iter().copied().map(shadow).collect();
-                oracle.recorded(&Seen { clock: seen.clock.clone(), live: replaced })
+                oracle.history(&Seen { clock: seen.clock.clone(), live: replaced })
             }
         };
         if row.shown.is_some() && seen.live.len() > 1 {

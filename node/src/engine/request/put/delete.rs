@@ -1,4 +1,5 @@
-//! The reads of a write that needs a record which this node may lack: a delete without a context, or the end of an upload.
+//! The reads of a write that needs a record which this node may lack: a delete without a context, the end of an upload, or a write
+//! with a context that is newer than the local record.
 //!
 //! A delete without a context covers the versions in the local store. A strict one must cover every earlier strict write, so it first runs
 //! a strict get, and checks that read repair has brought the result here. A node whose disk has been full reads first for every such delete,
@@ -20,7 +21,7 @@ impl Put {
     /// A delete without a context runs a get, whose read repair updates this node.
     /// Ending an unknown upload also reads the fallbacks, and a coordinating fallback stores the result as a hint.
     ///
-    /// Other writes need no search: a put that finds nothing creates a sibling, and loses no data.
+    /// A put that finds nothing needs no search: it creates a sibling, and loses no data.
     pub(super) fn search(&mut self, turn: &mut Turn<'_>) -> Progress {
         self.has_searched = true;
         if let Some(dot) = self.write.change.end_dot() {
@@ -30,6 +31,14 @@ impl Put {
             return Progress::Waiting;
         }
         self.phase = Phase::Searching;
+        self.read(turn)
+    }
+
+    /// Reads the key before a write whose context covers writes that this owner lacks. The get's read repair delivers them, so that the
+    /// write records their operation ids. If the get fails, the write proceeds without them.
+    pub(super) fn catch_up(&mut self, turn: &mut Turn<'_>) -> Progress {
+        self.has_caught_up = true;
+        self.phase = Phase::CatchingUp;
         self.read(turn)
     }
 
@@ -48,7 +57,14 @@ impl Put {
     pub(super) fn read(&self, turn: &mut Turn<'_>) -> Progress {
         let left_ns = self.deadline_ns.saturating_sub(turn.now.mono_ns);
         let key = &self.write.place.key;
-        let r = self.write.first_read.map(|it| small(it.r));
+        let r = match self.phase {
+            // It overlaps with the bucket's W, and includes another owner.
+            Phase::CatchingUp => {
+                let n = self.write.place.n();
+                Some(small((n + 1).saturating_sub(self.write.bucket_w).max(2).min(n)))
+            }
+            _ => self.write.first_read.map(|it| small(it.r)),
+        };
         let options = RequestOptions {
             r,
             strict: self.reads_strictly(),
@@ -62,6 +78,9 @@ impl Put {
 
     /// Handles the result of a delete's get. "Nothing to delete" needs a complete read.
     pub(super) fn handle_read(&mut self, turn: &mut Turn<'_>, response: Response) -> Progress {
+        if matches!(self.phase, Phase::CatchingUp) {
+            return self.mint(turn);
+        }
         let (is_found, is_complete, got, context) = match response {
             Response::Get(done) => (done.is_found(), done.complete, done.owners, done.context),
             Response::Merged(done) => {
