@@ -15,14 +15,17 @@ pub(crate) enum ETags {
 impl ETags {
     /// The entries of a list need no quotes, because the SDK for Java writes none.
     pub(crate) fn parse(header: &str) -> Option<ETags> {
-        if header == "*" {
+        // Some clients quote the star like an ETag.
+        if header == "*" || header == "\"*\"" {
             return Some(ETags::Any);
         }
         let entries = header.split(',').map(str::trim).filter(|entry| !entry.is_empty());
-        match entries.map(str::parse).collect::<Result<Vec<ETag>, _>>() {
-            Ok(listed) if !listed.is_empty() => Some(ETags::Listed(listed)),
+        // `s3s` takes all between the first and the last quote for one ETag, which would match nothing.
+        let etag = |text: &str| text.parse().ok().filter(|it: &ETag| !it.value().contains('"'));
+        match entries.map(etag).collect::<Option<Vec<ETag>>>() {
+            Some(listed) if !listed.is_empty() => Some(ETags::Listed(listed)),
             // Another server's ETag may contain a comma.
-            _ => Some(ETags::Listed(vec![header.parse().ok()?])),
+            _ => Some(ETags::Listed(vec![etag(header)?])),
         }
     }
 

@@ -320,7 +320,7 @@ impl Router {
             tracked.set_header("vary", "Origin");
         }
         screen::check_request(&mut request)?;
-        body::guard(&self.gateway, &mut request, tracked);
+        body::guard(&self.gateway, &mut request, tracked)?;
         if request.method() == Method::POST {
             tracked.lock().url = self.url_of(&request);
         }

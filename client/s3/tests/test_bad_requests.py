@@ -2,7 +2,10 @@
 
 import base64
 import contextlib
+import hashlib
+import hmac
 import http.client
+import json
 import re
 import select
 import signal
@@ -11,7 +14,7 @@ import zlib
 from urllib.parse import urlsplit
 
 import pytest
-from botocore.auth import S3SigV4Auth
+from botocore.auth import HmacV1Auth, S3SigV4Auth
 from botocore.awsrequest import AWSRequest
 from botocore.credentials import Credentials
 from harness import KV, MIB, client, code, peak_mib, raw, until
@@ -124,6 +127,7 @@ def test_a_refused_form_stores_nothing(s3, bucket, at):
     for redirect, headers, expected in [
         ("http://example.com/", {"if-none-match": "*"}, "NotImplemented"),
         ("http://example.com/", {"x-amz-server-side-encryption": "AES256"}, "NotImplemented"),
+        ("http://example.com/", {"content-md5": "AAAAAAAAAAAAAAAAAAAAAA=="}, "InvalidArgument"),
         ("http://example.com:99999/", {}, "InvalidArgument"),
         ("http://example.com/a\tb", {}, "InvalidArgument"),
     ]:
@@ -250,7 +254,11 @@ def test_a_parameter_of_a_put_may_have_the_name_of_a_bucket_setting(site, s3, bu
         ("DELETE", "?x-amz-version-id=01", {}),
         ("DELETE", "", {"x-amz-version-id": "01"}),
         ("DELETE", "", {"x-amz-if-match-last-modified": "Sat, 01 Jan 2000 00:00:00 GMT"}),
+        ("DELETE", "", {"x-amz-copy-source": "{}/other"}),
+        ("PUT", "", {"x-amz-copy-source": "{}/other", "x-amz-checksum-crc32": "AAAAAQ=="}),
         ("PUT", "?If-None-Match=%2A", {}),
+        ("PUT", "", {"if-none-match": '""abc""'}),
+        ("PUT", "", {"if-none-match": '"abc" "def"'}),
         ("PUT", "", {"x-amz-copy-source": "{}/other", "x-amz-copy-source-if-matches": '"no"'}),
     ],
 )
@@ -268,6 +276,46 @@ def test_a_misplaced_version_or_condition_changes_nothing(site, s3, bucket, at, 
 def test_an_override_that_is_no_header_is_refused(site, s3, bucket, at, method):
     s3.put_object(**at)
     assert raw(site, s3, method, f"/{bucket}/key?response-content-type=a%0Ab").status == 400
+
+
+def test_a_copy_or_delete_with_a_body_changes_nothing(site, s3, bucket, at):
+    s3.put_object(**at, Body=b"old")
+    s3.put_object(Bucket=bucket, Key="other")
+    assert raw(site, s3, "PUT", f"/{bucket}/key", "new", {"x-amz-copy-source": f"{bucket}/other"}).status == 400
+    assert raw(site, s3, "DELETE", f"/{bucket}/key", "<Delete/>").status == 400
+    assert raw(site, s3, "PUT", f"/{bucket}/key", "new", {"if-none-match": '"*"'}).status == 412
+    assert s3.get_object(**at)["Body"].read() == b"old"
+
+
+@pytest.mark.parametrize("body", [b"", b"hello"])
+def test_an_announced_sha256_is_checked_with_a_v2_signature(site, s3, bucket, at, body):
+    url = f"{s3.meta.endpoint_url}/{bucket}/key"
+    for digest, expected in [("0" * 64, "BadDigest"), (hashlib.sha256(body).hexdigest(), 200)]:
+        assert code(s3.head_object, **at) == "404"
+        request = AWSRequest("PUT", url, {"x-amz-content-sha256": digest})
+        HmacV1Auth(Credentials(site.key["access_key"], site.key["secret_key"])).add_auth(request)
+        assert end(begin(url, dict(request.headers), len(body)), body) == expected
+
+
+def test_a_checksum_in_an_http_trailer_is_refused(site, s3, bucket):
+    assert raw(site, s3, "PUT", f"/{bucket}/key", "new", {"trailer": "x-amz-checksum-crc32"}).status == 501
+
+
+def test_a_policy_with_a_condition_beside_its_conditions_is_refused(site, s3, bucket, at):
+    policy = {"expiration": "2099-01-01T00:00:00Z", "conditions": [{"bucket": bucket}, {"key": "key"}]}
+    for members, expected in [({"content-length-range": [0, 1]}, "InvalidPolicyDocument"), ({}, 204)]:
+        assert code(s3.head_object, **at) == "404"
+        encoded = base64.b64encode(json.dumps(policy | members).encode())
+        signature = base64.b64encode(hmac.digest(site.key["secret_key"].encode(), encoded, "sha1"))
+        fields = {"key": "key", "AWSAccessKeyId": site.key["access_key"], "policy": encoded, "signature": signature}
+        body, kind = encode_multipart_formdata(fields | {"file": ("a", b"hello")})
+        url = f"{s3.meta.endpoint_url}/{bucket}"
+        assert end(begin(url, {"content-type": kind}, len(body), "POST"), body) == expected
+
+
+def test_an_unknown_subresource_of_a_bucket_is_no_listing(site, s3, bucket):
+    assert raw(site, s3, "GET", f"/{bucket}?default-storage-class=").status == 501
+    assert raw(site, s3, "GET", f"/{bucket}?delimiter=&marker=&prefix=").status == 200
 
 
 def test_a_request_for_two_settings_is_refused(site, s3, bucket):

@@ -1,4 +1,4 @@
-//! Reads a request's body for `s3s`: with a timeout, and in bounded chunks.
+//! Reads a request's body for `s3s`: with a timeout, in bounded chunks, and with the check of its SHA-256 that `s3s` omits.
 
 use std::collections::VecDeque;
 use std::io;
@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::{StreamExt, stream};
+use s3s::crypto::{Checksum as _, Sha256};
 use s3s::dto::StreamingBlob;
 use s3s::{Body, HttpRequest, S3Result, s3_error};
 use tokio::time::{Instant, timeout};
@@ -28,11 +29,40 @@ struct Guard {
     /// The size of chunk for which memory is reserved.
     reserved: usize,
     ready: VecDeque<Bytes>,
+    announced: Option<AnnouncedSha256>,
 }
 
-pub(super) fn guard(gateway: &Arc<Gateway>, request: &mut HttpRequest, tracked: &Tracked) {
+/// The hash in `x-amz-content-sha256`, which `s3s` checks only as part of a V4 signature in the `Authorization` header.
+struct AnnouncedSha256 {
+    hex: String,
+    hasher: Sha256,
+}
+
+impl AnnouncedSha256 {
+    fn of(request: &HttpRequest) -> Option<AnnouncedSha256> {
+        let headers = request.headers();
+        let is_v4 = header(headers, "authorization").is_some_and(|it| it.starts_with("AWS4-"));
+        let hex = header(headers, "x-amz-content-sha256")?.to_ascii_lowercase();
+        let is_hash = hex.len() == 64 && hex.bytes().all(|it| it.is_ascii_hexdigit());
+        (is_hash && !is_v4 && !request.method().is_safe())
+            .then(|| AnnouncedSha256 { hex, hasher: Sha256::new() })
+    }
+
+    fn check(self) -> S3Result<()> {
+        let found = self.hasher.finalize().map(|byte| format!("{byte:02x}")).concat();
+        require!(found == self.hex, BadDigest, "The body does not match x-amz-content-sha256.");
+        Ok(())
+    }
+}
+
+pub(super) fn guard(
+    gateway: &Arc<Gateway>,
+    request: &mut HttpRequest,
+    tracked: &Tracked,
+) -> S3Result<()> {
+    let announced = AnnouncedSha256::of(request);
     if tracked.lock().length == Some(0) {
-        return;
+        return announced.map_or(Ok(()), AnnouncedSha256::check);
     }
     let streaming = header(request.headers(), "x-amz-content-sha256")
         .and_then(|it| it.strip_prefix("STREAMING-"))
@@ -45,6 +75,7 @@ pub(super) fn guard(gateway: &Arc<Gateway>, request: &mut HttpRequest, tracked: 
         reserved: limits::TRANSFER_BYTES / 4,
         body: std::mem::take(request.body_mut()),
         ready: VecDeque::new(),
+        announced,
     };
     let pieces = stream::try_unfold(guard, |mut guard| async move {
         match guard.next().await {
@@ -56,6 +87,7 @@ pub(super) fn guard(gateway: &Arc<Gateway>, request: &mut HttpRequest, tracked: 
         }
     });
     *request.body_mut() = StreamingBlob::wrap(pieces).into();
+    Ok(())
 }
 
 impl Guard {
@@ -68,8 +100,14 @@ impl Guard {
                     IncompleteBody,
                     "The body ends before its last chunk."
                 );
+                if let Some(announced) = self.announced.take() {
+                    announced.check()?;
+                }
                 return Ok(None);
             };
+            if let Some(announced) = &mut self.announced {
+                announced.hasher.update(&bytes);
+            }
             let Some(chunks) = &mut self.chunks else { return Ok(Some(bytes)) };
             chunks.feed(bytes, &mut self.ready)?;
             if chunks.largest > self.reserved {

@@ -5,6 +5,8 @@
 use std::convert::Infallible;
 use std::sync::Arc;
 
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD as BASE64;
 use bytes::{Bytes, BytesMut};
 use futures_util::{StreamExt, stream};
 use hyper::header::{CONTENT_TYPE, HeaderName, HeaderValue};
@@ -14,6 +16,7 @@ use percent_encoding::percent_decode_str;
 use s3s::dto::StreamingBlob;
 use s3s::post_policy::{PostPolicy, PostPolicyCondition};
 use s3s::{HttpRequest, HttpResponse, S3Result, s3_error};
+use serde_json::{Map, Value};
 use url::Url;
 
 use super::response::element;
@@ -34,6 +37,7 @@ pub(super) async fn normalise(
     tracked: &Tracked,
 ) -> S3Result<()> {
     screen::check_form_headers(request.headers())?;
+    screen::check_form_query(request.uri())?;
     let length = tracked
         .lock()
         .length
@@ -54,7 +58,7 @@ pub(super) async fn normalise(
             "A form has up to 20 KiB of distinct fields of one line each, and then one field `file`, which must not contain the boundary."
         )
     })?;
-    screen::check_features(&fields)?;
+    screen::check_form_fields(&fields)?;
     check_policy(&fields)?;
     check_redirect(&fields)?;
 
@@ -240,6 +244,7 @@ fn check_policy(fields: &HeaderMap) -> S3Result<()> {
         InvalidArgument,
         "The form has a policy but no signature."
     );
+    check_members(policy)?;
     let policy = PostPolicy::from_base64(policy)
         .map_err(|error| s3_error!(InvalidPolicyDocument, "The policy is invalid: {error}"))?;
     let names_bucket = policy.conditions.iter().any(|it| match it {
@@ -261,6 +266,20 @@ fn check_policy(fields: &HeaderMap) -> S3Result<()> {
                 "The policy allows only content types that begin with {prefix}."
             );
         }
+    }
+    Ok(())
+}
+
+/// `s3s` ignores unknown members of a policy, so a condition outside of `conditions` would not hold. It reports any other fault itself.
+fn check_members(policy: &str) -> S3Result<()> {
+    let json = BASE64.decode(policy).unwrap_or_default();
+    let members: Map<String, Value> = serde_json::from_slice(&json).unwrap_or_default();
+    for name in members.keys() {
+        require!(
+            name == "expiration" || name == "conditions",
+            InvalidPolicyDocument,
+            "A policy has only the members expiration and conditions, not {name}."
+        );
     }
     Ok(())
 }

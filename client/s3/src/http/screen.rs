@@ -9,6 +9,7 @@ use s3s::{HttpRequest, S3Result, s3_error};
 use time::OffsetDateTime;
 
 use super::header;
+use crate::checksum::Checksum;
 use crate::error::require;
 use crate::{limits, local_ms, object};
 
@@ -158,6 +159,14 @@ pub(super) fn check_request(request: &mut HttpRequest) -> S3Result<()> {
             .all(|it| it.as_bytes().eq_ignore_ascii_case(b"chunked")),
         NotImplemented,
         "The only Transfer-Encoding is chunked."
+    );
+    // Only the trailers of an aws-chunked body are read.
+    let is_aws_chunked =
+        header(headers, "x-amz-content-sha256").is_some_and(|it| it.starts_with("STREAMING-"));
+    require!(
+        is_aws_chunked || !header(headers, "trailer").is_some_and(names_checksum),
+        NotImplemented,
+        "Send the checksum as a header, or as the trailer of an aws-chunked body."
     );
     match header(headers, "authorization") {
         Some(_) if is_presigned => {
@@ -325,6 +334,14 @@ pub(super) fn check_call(
             "The query parameter {name} is not a valid header."
         );
     }
+    if call == "ListObjects" {
+        // `s3s` takes a subresource that it does not know for a listing. A subresource has no value.
+        let is_known =
+            |name: &str| is_text(name) || matches!(name, "" | "max-keys" | "encoding-type");
+        if let Some((name, _)) = query.iter().find(|(name, it)| it.is_empty() && !is_known(name)) {
+            return Err(s3_error!(NotImplemented, "The subresource {name} is not implemented."));
+        }
+    }
     if call == "ListBuckets" {
         // Clients would take the list of buckets for an empty bucket.
         require!(
@@ -335,6 +352,7 @@ pub(super) fn check_call(
     }
     if !method.is_safe() {
         check_is_meant(call, &query, headers)?;
+        check_no_body(call, method, headers)?;
         check_conditions_and_ranges(call, is_write, headers)?;
     }
     for name in NUMBERS {
@@ -408,6 +426,18 @@ fn check_is_meant(call: &str, query: &Query<'_>, headers: &HeaderMap) -> S3Resul
             "{NAME_THE_VERSION}"
         );
     }
+    require!(
+        call != "DeleteObject" || !headers.contains_key("x-amz-copy-source"),
+        InvalidArgument,
+        "A delete has no x-amz-copy-source."
+    );
+    if matches!(call, "CopyObject" | "UploadPartCopy") {
+        require!(
+            Checksum::announced(headers)?.is_none(),
+            NotImplemented,
+            "A copy does not compare its source with a checksum. Use x-amz-copy-source-if-match."
+        );
+    }
     if matches!(call, "PutObject" | "UploadPart" | "CreateBucket") {
         let is_empty = header(headers, "content-length").is_none_or(|it| it == "0")
             && !headers.contains_key("transfer-encoding");
@@ -419,6 +449,16 @@ fn check_is_meant(call: &str, query: &Query<'_>, headers: &HeaderMap) -> S3Resul
             name.starts_with("x-amz-copy-source") || may_be_copy && name.ends_with("-directive")
         });
         require!(!is_copy, InvalidRequest, "A copy needs a key, and the header x-amz-copy-source.");
+    }
+    Ok(())
+}
+
+/// `s3s` ignores the body of a copy or a delete. A put with a leftover `x-amz-copy-source` would store another object's bytes.
+fn check_no_body(call: &str, method: &Method, headers: &HeaderMap) -> S3Result<()> {
+    if method == Method::DELETE || matches!(call, "CopyObject" | "UploadPartCopy") {
+        let length =
+            header(headers, "x-amz-decoded-content-length").or(header(headers, "content-length"));
+        require!(length.is_none_or(|it| it == "0"), InvalidRequest, "{call} takes no body.");
     }
     Ok(())
 }
@@ -449,11 +489,37 @@ fn check_conditions_and_ranges(call: &str, is_write: bool, headers: &HeaderMap) 
 /// A form's settings are its fields. A header that asks for a condition or a feature would be ignored.
 pub(super) fn check_form_headers(headers: &HeaderMap) -> S3Result<()> {
     check_conditions_and_ranges("PostObject", false, headers)?;
+    if let Some(name) = headers.keys().find(|name| names_checksum(name.as_str())) {
+        return Err(s3_error!(InvalidArgument, "Send {name} as a field of the form."));
+    }
     check_features(headers)
 }
 
+/// `s3s` ignores a form's query, also one that names another call or a condition.
+pub(super) fn check_form_query(uri: &Uri) -> S3Result<()> {
+    for name in query(uri)?.keys() {
+        let is_ignored = name == "delete" || name.to_ascii_lowercase().starts_with("if-");
+        require!(
+            !is_ignored,
+            NotImplemented,
+            "The query parameter {name} is not implemented for a form."
+        );
+    }
+    Ok(())
+}
+
+pub(super) fn check_form_fields(fields: &HeaderMap) -> S3Result<()> {
+    check_conditions_and_ranges("PostObject", true, fields)?;
+    check_features(fields)
+}
+
+fn names_checksum(text: &str) -> bool {
+    let text = text.to_ascii_lowercase();
+    text.contains("content-md5") || text.contains("x-amz-checksum-")
+}
+
 /// Checks headers, or the fields of a form.
-pub(super) fn check_features(headers: &HeaderMap) -> S3Result<()> {
+fn check_features(headers: &HeaderMap) -> S3Result<()> {
     require!(
         header(headers, "x-amz-tagging").is_none_or(is_encoded_text),
         InvalidArgument,
