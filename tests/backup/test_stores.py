@@ -334,6 +334,15 @@ def test_a_prune_repeats_a_delete_that_a_proxy_has_answered(site, store):
     assert [path for path in store.files if "kv/1/" in path] == []
 
 
+def test_a_prune_that_may_not_remove_a_file_is_partly_applied(site, store):
+    for _ in range(2):
+        site.kv("backup", "create", "s3://backups/kv", "--full")
+    store.delete_answers = [(403, b"<Error><Code>AccessDenied</Code></Error>")]
+    site.kv("backup", "prune", "s3://backups/kv", "--keep-full", 1, exits=6)
+    site.kv("backup", "prune", "s3://backups/kv", "--keep-full", 1)
+    assert [path for path in store.files if "kv/1/" in path] == []
+
+
 def test_a_star_excludes_an_ip_address_from_the_proxy(site, store, monkeypatch):
     # As a proxy, the store would get whole URLs instead of paths.
     monkeypatch.setitem(site.environment, "HTTP_PROXY", site.environment["AWS_ENDPOINT_URL"])
@@ -418,6 +427,31 @@ def test_a_variable_that_is_not_utf8_is_refused(site, store):
     assert b"AWS_WEB_IDENTITY_TOKEN_FILE is not UTF-8" in said.stderr
 
 
-def test_a_key_for_encryption_is_not_ignored(site, store):
-    said = site.run(KV, "backup", "create", "s3://backups/kv", exits=2, AWS_SSE_KMS_KEY_ID="key").stderr
-    assert b"AWS_SERVER_SIDE_ENCRYPTION" in said
+@pytest.mark.parametrize(
+    ("variables", "named"),
+    [
+        ({"AWS_SSE_KMS_KEY_ID": "key"}, b"=aws:kms"),
+        ({"AWS_SSE_KMS_KEY_ID": "key", "AWS_SERVER_SIDE_ENCRYPTION": "AES256"}, b"=aws:kms"),
+        ({"AWS_SSE_CUSTOMER_KEY_BASE64": "a2V5", "AWS_SERVER_SIDE_ENCRYPTION": "aws:kms"}, b"=sse-c"),
+        ({"AWS_ALLOW_HTTP": "false"}, b"AWS_ALLOW_HTTP"),
+    ],
+)
+def test_a_setting_for_encryption_is_not_ignored(site, store, variables, named):
+    assert named in site.run(KV, "backup", "create", "s3://backups/kv", exits=2, **variables).stderr
+    assert not store.files
+
+
+@pytest.mark.parametrize("answer", ["cut off", "empty", "not found"])
+def test_a_few_wrong_answers_for_a_listed_file_are_no_damage(site, store, answer):
+    site.kv("backup", "create", "s3://backups/kv")
+    store.sends_length, left = False, [3]
+
+    def fault(_, path):
+        if "/data-" not in path or left[0] == 0:
+            return None
+        left[0] -= 1
+        return {"cut off": (200, store.files[path][:-5]), "empty": (200, b""), "not found": (404, b"")}[answer]
+
+    store.fault = fault
+    assert site.doc("backup", "verify", "s3://backups/kv")["intact"] == [1]
+    assert left == [0]

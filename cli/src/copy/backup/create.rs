@@ -122,7 +122,7 @@ pub(super) async fn run(options: &CreateArguments, output: Output) -> Outcome<()
         let saved = backup.save_all(&client, buckets, &scope.prefix, options).await?;
         let follows_loss = match &last_readable {
             Some(previous) => backup.loss_check(&client, options).run(previous).await?,
-            None => false,
+            None => warn_if_uncompared(number, output),
         };
         repository.check_written(number).await?;
         Ok((saved, follows_loss))
@@ -155,6 +155,17 @@ pub(super) async fn run(options: &CreateArguments, output: Output) -> Outcome<()
     commit(&repository, &manifest, output).await?;
     warn_of_same_cluster(&client, &options.location, number, output).await;
     report(&manifest, worst, progress, output)
+}
+
+/// For a backup without a readable predecessor. Returns whether there are earlier ones, which may have what the cluster has lost since.
+fn warn_if_uncompared(number: u64, output: Output) -> bool {
+    if number > 1 {
+        output.warn(
+            "no earlier manifest is readable, so a loss in the cluster would not be noticed. \
+             kv backup prune removes the earlier backups only with --accept-loss.",
+        );
+    }
+    number > 1
 }
 
 async fn warn_of_same_cluster(client: &Client, location: &Location, number: u64, output: Output) {

@@ -93,7 +93,7 @@ pub(super) async fn run(options: &PruneArguments, output: Output) -> Outcome<()>
         // A store without ListObjectsV2 shows only the first page of a listing, so further files appear as these go.
         let mut listed = files.clone();
         while !listed.is_empty() {
-            remove(repository, listed.keys(), &step).await?;
+            remove(repository, listed.keys(), &step).await.map_err(partly_applied)?;
             listed = repository.list_backups().await?;
             listed.retain(|file, _| is_unneeded(file) && !files.contains_key(file));
             files.extend(listed.clone());
@@ -113,6 +113,15 @@ pub(super) async fn run(options: &PruneArguments, output: Output) -> Outcome<()>
         output.json(&json!({ "pruned": pruned, "kept": kept, "files": files.len(), "bytes": bytes, "dry_run": dry_run }))?;
     }
     Ok(())
+}
+
+/// The pruned backups are gone before their files are, so a refused removal must not claim that nothing was changed.
+fn partly_applied(failure: Failure) -> Failure {
+    if failure.code() != ExitCode::Refused {
+        return failure;
+    }
+    Failure::new(ExitCode::Unknown, failure.message())
+        .advise("The old backups are pruned, but some of their files are left. Allow their removal, and run this again.")
 }
 
 /// Advises on the failure to check a backup that would stay, after this number of newer chains.

@@ -413,8 +413,7 @@ impl Repository {
 
     /// One attempt to read a file. A listing tells the damage of this file from an outage of the store.
     async fn fetch(&self, file: &str, failed_reads: &AtomicU32) -> Result<Fetched, Error> {
-        let get = async { self.store.get(&file.into()).await?.bytes().await };
-        let error = match get.await {
+        let error = match self.get_whole(file).await {
             Ok(packed) => return Ok(Fetched::Packed(packed)),
             Err(error) => error,
         };
@@ -428,6 +427,16 @@ impl Repository {
         if is_page_of_proxy(&error) && matches!(self.is_listed(file).await, Ok(false)) {
             return Ok(Fetched::Missing);
         }
+        if is_empty_404(&error) && matches!(self.is_listed(file).await, Ok(true)) {
+            // The answer may be a proxy's, so it counts only if it keeps coming.
+            if failed_reads.fetch_add(1, Ordering::Relaxed) + 1 >= FAILED_READS {
+                return Ok(Fetched::Missing);
+            }
+            return Err(Error::Generic {
+                store: "S3",
+                source: "a listed file is not found".into(),
+            });
+        }
         // A store answers 500 for a file whose bytes it has lost.
         if status_of(&error) != Some(500) || self.probe().await.is_err() {
             failed_reads.store(0, Ordering::Relaxed);
@@ -437,10 +446,28 @@ impl Repository {
         Err(error)
     }
 
+    /// One attempt to get a file's bytes. An answer without a length can be cut off unnoticed, so a file that lacks its end is compared
+    /// with its size in the listing.
+    async fn get_whole(&self, file: &str) -> Result<Bytes, Error> {
+        let packed = self.store.get(&file.into()).await?.bytes().await?;
+        if self.directory.is_none()
+            && split_checksum(&packed).is_none()
+            && self.listed_size(file).await?.is_some_and(|size| size > packed.len() as u64)
+        {
+            return Err(Error::Generic { store: "S3", source: "the answer is cut off".into() });
+        }
+        Ok(packed)
+    }
+
     /// One attempt to find a file in the listing of its folder.
-    async fn is_listed(&self, file: &str) -> Result<bool, Error> {
+    async fn listed_size(&self, file: &str) -> Result<Option<u64>, Error> {
         let listed = self.store.list(Some(&folder_of(file).into()));
-        listed.try_any(|it| ready(it.location.as_ref() == file)).await
+        let found = listed.try_filter(|it| ready(it.location.as_ref() == file)).try_next().await?;
+        Ok(found.map(|it| it.size))
+    }
+
+    async fn is_listed(&self, file: &str) -> Result<bool, Error> {
+        Ok(self.listed_size(file).await?.is_some())
     }
 
     /// Whether a read has failed because the file does not exist.
@@ -480,9 +507,9 @@ impl Repository {
 
     async fn is_intact(&self, file: &str) -> Result<bool, Error> {
         let get = || async {
-            match self.store.get(&file.into()).await {
+            match self.get_whole(file).await {
                 Err(Error::NotFound { .. }) => Ok(false),
-                found => Ok(unpack(&found?.bytes().await?).is_some()),
+                found => Ok(unpack(&found?).is_some()),
             }
         };
         self.request(get).await
@@ -753,10 +780,15 @@ fn pack(content: &[u8]) -> Vec<u8> {
     packed
 }
 
-fn unpack(packed: &[u8]) -> Option<Vec<u8>> {
+/// A file's zstd frame and its hash. `None` if the file does not end with a checksum.
+fn split_checksum(packed: &[u8]) -> Option<(&[u8], &[u8; 16])> {
     let (rest, hash) = packed.split_last_chunk()?;
-    let frame =
-        rest.strip_suffix(&CHECKSUM_HEADER).filter(|it| ContentHash::of_piece(it).0 == *hash)?;
+    Some((rest.strip_suffix(&CHECKSUM_HEADER)?, hash))
+}
+
+fn unpack(packed: &[u8]) -> Option<Vec<u8>> {
+    let (frame, _) =
+        split_checksum(packed).filter(|(frame, hash)| ContentHash::of_piece(frame).0 == **hash)?;
     let bytes = zstd::zstd_safe::get_frame_content_size(frame).ok()??;
     zstd::bulk::decompress(frame, FILE_BYTES.min(bytes as usize)).ok()
 }

@@ -110,16 +110,18 @@ fn check_are_text() -> Outcome<()> {
     Ok(())
 }
 
-/// The library ignores a key unless the kind of encryption is set too, and would store the backup unencrypted.
+/// The library ignores a key unless its kind of encryption is set too, and would store the backup without that key.
 fn check_encryption() -> Outcome<()> {
-    let keys = ["AWS_SSE_KMS_KEY_ID", "AWS_SSE_CUSTOMER_KEY_BASE64"];
-    match keys.into_iter().find(is_set) {
-        Some(key) if !is_set(&"AWS_SERVER_SIDE_ENCRYPTION") => {
-            Err(Failure::usage(format!("{key} has no effect without AWS_SERVER_SIDE_ENCRYPTION"))
-                .advise("Set that to aws:kms or sse-c, or unset the key."))
+    let kind = variable("AWS_SERVER_SIDE_ENCRYPTION").unwrap_or_default();
+    let kinds = [("AWS_SSE_KMS_KEY_ID", "aws:kms"), ("AWS_SSE_CUSTOMER_KEY_BASE64", "sse-c")];
+    for (key, needed) in kinds {
+        if is_set(&key) && !kind.starts_with(needed) {
+            let message =
+                format!("{key} has no effect without AWS_SERVER_SIDE_ENCRYPTION={needed}");
+            return Err(Failure::usage(message).advise("Set that, or unset the key."));
         }
-        _ => Ok(()),
     }
+    Ok(())
 }
 
 /// What to do about a store whose issuer is unknown. The library ignores an `SSL_CERT_FILE` that it cannot use.
@@ -164,6 +166,12 @@ fn is_virtual_host(endpoint: &str, bucket: &str) -> bool {
 async fn open_at(endpoint: &str, name: &str, (bucket, path): (&str, &str)) -> Outcome<Repository> {
     // This fails only if a provider is installed already.
     let _ = rustls::crypto::ring::default_provider().install_default();
+    let forbids_http = variable("AWS_ALLOW_HTTP")
+        .is_some_and(|it| ["0", "false", "off", "no", "n"].contains(&&*it.to_ascii_lowercase()));
+    if forbids_http && endpoint.starts_with("http://") {
+        return Err(Failure::usage("AWS_ALLOW_HTTP forbids the store's address, which has no TLS")
+            .advise("Give an address that begins with https://, or unset that variable."));
+    }
     // Plain HTTP is used only if the endpoint's URL says so. Some stores lack DeleteObjects, which would not save a request here.
     let mut builder = builder_from_variables()
         .with_bucket_name(bucket)
