@@ -565,9 +565,13 @@ fn batch_failure(response: &Response) -> Option<RequestError> {
 }
 
 /// Whether both coordinators lacked nodes, and the first has reached more. One that is cut off would blame the healthy nodes.
+///
+/// The number of missing nodes comes first, because the two may have failed at steps with different quorums.
 fn has_reached_more(first: &ErrorKind, second: &ErrorKind) -> bool {
     let reached = |kind: &ErrorKind| match kind {
-        ErrorKind::Answered { error: RequestError::Unavailable { got, .. }, .. } => Some(*got),
+        ErrorKind::Answered { error: RequestError::Unavailable { got, causes, .. }, .. } => {
+            Some((std::cmp::Reverse(causes.len()), *got))
+        }
         _ => None,
     };
     match (reached(first), reached(second)) {
@@ -991,6 +995,25 @@ mod tests {
         let outcomes =
             vec![Outcome::Answered(NodeId(1), error(3)), Outcome::Answered(NodeId(2), error(1))];
         assert!(matches!(verdict(true, outcomes), ErrorKind::Answered { node: NodeId(1), .. }));
+    }
+
+    #[test]
+    fn a_node_that_misses_one_peer_is_believed_before_one_that_misses_all() {
+        let error = |got, missing: &[u128]| {
+            let cause = kvorum_protocol::OwnerCause::Unreachable;
+            let failure =
+                |node: &u128| kvorum_protocol::OwnerFailure { node: NodeId(*node), cause };
+            RequestError::Unavailable {
+                needed: got + 1,
+                got,
+                causes: missing.iter().map(failure).collect(),
+            }
+        };
+        let outcomes = vec![
+            Outcome::Answered(NodeId(2), error(0, &[1])),
+            Outcome::Answered(NodeId(1), error(1, &[2, 3])),
+        ];
+        assert!(matches!(verdict(true, outcomes), ErrorKind::Answered { node: NodeId(2), .. }));
     }
 
     #[test]
