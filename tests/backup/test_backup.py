@@ -127,6 +127,18 @@ def test_a_prune_keeps_the_backup_of_a_lost_cluster_that_was_not_restored(cluste
     assert new.doc("backup", "prune", repo, "--keep-full", 1, "--accept-loss")["kept"] == [2]
 
 
+def test_a_prune_keeps_a_backup_that_was_unreadable_when_the_next_was_made(cluster):
+    site = cluster(1)
+    site.kv("put", "order", "paid")
+    site.kv("backup", "create", "repo")
+    manifest = site.dir / "repo/manifests/1"
+    intact = manifest.read_bytes()
+    manifest.write_bytes(b"")
+    assert site.doc("backup", "create", "repo", "--full", "--no-reuse", "--prefix", "other")["follows_loss"]
+    manifest.write_bytes(intact)
+    assert site.doc("backup", "prune", "repo", "--keep-full", 1)["kept"] == [1, 2]
+
+
 def test_the_advice_for_a_cluster_that_was_restored_from_an_older_backup_works(cluster):
     lost, new = cluster(1), cluster(1)
     repo = lost.dir / "repo"
@@ -890,6 +902,20 @@ def test_root_is_warned_in_the_backups_of_another_user(cluster):
         site.run("chown", "-R", "65534", "repo")
         assert b"chown -R 65534" in site.run(KV, "backup", *command).stderr
     assert site.doc("backup", "verify", "repo")["intact"] == [2]
+
+
+def test_a_signal_does_not_interrupt_an_export_that_overwrites_its_file(cluster):
+    site = cluster(1)
+    site.kv("put", "film", stdin=os.urandom(20 * MIB))
+    file = site.dir / "all.jsonl"
+    file.write_bytes(b"old")
+    # A rename would lose the link.
+    os.link(file, site.dir / "link")
+    with subprocess.Popen([KV, "export", file], env=site.environment) as export:
+        while export.poll() is None and file.stat().st_size == len(b"old"):
+            time.sleep(0.001)
+        export.terminate()
+    site.kv("import", file, "--existing", "keep")
 
 
 def test_an_export_keeps_a_linked_file_if_the_disk_has_no_room_for_its_replacement(cluster):

@@ -92,6 +92,18 @@ def test_a_key_that_a_killed_watch_has_printed_is_reported_as_deleted(cluster):
     assert [file.name for file in site.dir.glob("*state*")] == ["state"]
 
 
+def test_a_second_watch_on_one_state_is_refused(cluster):
+    site = cluster(1)
+    site.kv("put", "key", "value")
+    first = site.spawn(KV, "watch", "", "--state", "state", stdout=subprocess.DEVNULL)
+    until((site.dir / "state").exists)
+    site.kv("watch", "", "--state", "state", "--once", exits=5)
+    first.kill()
+    first.wait()
+    site.kv("watch", "", "--state", "state", "--once")
+    assert not list(site.dir.glob(".state.*"))
+
+
 def test_a_closed_output_takes_no_events_and_no_export(cluster):
     site = cluster(1)
     site.kv("put", "dark", "on")

@@ -29,6 +29,7 @@ use crate::terminal::signals::Signals;
 use crate::terminal::wait_on;
 
 mod journal;
+mod lock;
 
 use journal::Journal;
 
@@ -107,6 +108,7 @@ pub(crate) fn run(options: &WatchArguments, output: Output) -> Outcome<ExitCode>
 
 async fn follow(options: &WatchArguments, output: Output) -> Outcome<ExitCode> {
     closed_output::check()?;
+    let _lock = options.state.as_deref().map(lock::StateLock::take).transpose()?;
     let (mut state, origin) = options.load()?;
     let mut journal = options.open_journal(&mut state)?;
     let client = connect(&options.connection, output).await?;

@@ -18,6 +18,7 @@ use rustix::io::Errno;
 
 use crate::terminal::failure::{Failure, Outcome};
 use crate::terminal::output::units;
+use crate::terminal::signals::OVERWRITING;
 
 /// The size limit for text files such as settings, certificates or latencies. It keeps an endless or wrong file from filling memory.
 const TEXT_BYTES: u64 = 16 << 20;
@@ -218,6 +219,7 @@ pub(crate) fn replace(mut file: &File, from: Option<&Path>, path: &Path) -> io::
         }
     }
     let mut target = File::options().write(true).open(path)?;
+    let _overwriting = OVERWRITING.lock();
     // The old contents must stay if the new ones have no room.
     reserve(&target, file.metadata()?.len())?;
     file.rewind()?;

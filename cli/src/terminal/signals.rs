@@ -3,7 +3,7 @@
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 use std::{fs, io};
 
 use futures_util::StreamExt;
@@ -90,6 +90,9 @@ pub(crate) fn die_of(signal: i32) -> ! {
     std::process::exit(128 + signal)
 }
 
+/// Locked while a file is overwritten in place. A [`RemovalOnSignal`] then ignores a signal, which would leave that file half written.
+pub(crate) static OVERWRITING: Mutex<()> = Mutex::new(());
+
 /// Until this is dropped, SIGINT, SIGTERM and SIGHUP remove a temporary file before they end the process.
 pub(crate) struct RemovalOnSignal {
     _file: Arc<PathBuf>,
@@ -110,7 +113,8 @@ impl RemovalOnSignal {
             }
         }
         std::thread::spawn(move || {
-            if let Some(Some(kind)) = runtime.block_on(arrivals.next()) {
+            while let Some(Some(kind)) = runtime.block_on(arrivals.next()) {
+                let Ok(_no_overwrite) = OVERWRITING.try_lock() else { continue };
                 if let Some(file) = to_remove.upgrade() {
                     let _ = fs::remove_file(&*file);
                 }

@@ -11,11 +11,12 @@ use kvorum_protocol::Key;
 
 use crate::terminal::encoding::{base64, from_base64};
 use crate::terminal::failure::{Failure, Outcome};
-use crate::terminal::files::{Target, beside, open_state};
+use crate::terminal::files::{Target, beside, create_state, inherit, open_state};
 
 /// A file beside the state, with one key in base64 on each line. It exists only while it has keys.
 pub(super) struct Journal {
     path: PathBuf,
+    state: PathBuf,
     file: Option<File>,
 }
 
@@ -24,7 +25,7 @@ impl Journal {
     pub(super) fn of(state: &Path) -> Outcome<Option<Journal>> {
         match Target::of(state).map_err(|error| Failure::file("write", state, &error))? {
             Target::File(state) => {
-                Ok(Some(Journal { path: beside(&state, "printed"), file: None }))
+                Ok(Some(Journal { path: beside(&state, "printed"), state, file: None }))
             }
             Target::Stream(_) => Ok(None),
         }
@@ -41,7 +42,12 @@ impl Journal {
         let unwritable = |error| Failure::file("write", &self.path, &error);
         let file = match &mut self.file {
             Some(file) => file,
-            None => self.file.insert(File::create(&self.path).map_err(unwritable)?),
+            None => {
+                let file = create_state(&self.path).map_err(unwritable)?;
+                // It names keys, like the state. Best effort: a new watch has no state yet, and only root may change an owner.
+                let _ = inherit(&file, &self.state);
+                self.file.insert(file)
+            }
         };
         let line = base64(key.as_bytes()) + "\n";
         file.write_all(line.as_bytes()).map_err(unwritable)
