@@ -69,6 +69,27 @@ fn an_attempt_on_a_cut_off_owner_stays_hidden_after_many_writes_and_a_delete() {
 }
 
 #[test]
+fn a_retry_that_has_waited_for_its_peers_does_not_replace_later_writes() {
+    let mut cluster = Cluster::new(3);
+    let owners = cluster.owners(&key("k"));
+    let mut put = cluster.put_request(&key("k"), "first", Replaces::Latest);
+    put.options.deadline_ms = 10_000;
+    cluster.call(owners[1], Request::Put(put.clone()));
+    for _ in 0..2 * SUPERSEDED_IDS {
+        cluster.put(owners[1], &key("k"), "later", Replaces::Latest);
+    }
+    put.options.retry = true;
+    let request = cluster.ask(owners[0], Request::Put(put));
+    let delayed = std::mem::take(&mut cluster.in_flight);
+    assert!(!delayed.is_empty(), "the lookup asks the other owners");
+    cluster.pass_ms(2 * SILENCE_MS);
+    cluster.in_flight.extend(delayed);
+    cluster.settle();
+    assert!(matches!(cluster.reply(request), Some(Response::Error { .. })));
+    assert_eq!(values(&cluster.get(owners[1], &key("k"))), ["later"]);
+}
+
+#[test]
 fn a_cut_off_owner_stores_no_retry() {
     let (mut cluster, _) = attempts_beside_a_cut([1, 0]);
     assert_eq!(cluster.holdings(&key("k"))[0], None);

@@ -235,12 +235,22 @@ impl VersionSet {
         if self.versions.len() + self.deletions.len() < 2 || self.agreement.is_some() {
             return false;
         }
-        self.operations()
-            .any(|other| other.has_replaced(version.operation) && !self.remembers(other.own))
+        self.operations().any(|other| {
+            other.has_replaced(version.operation)
+                && !self.is_stray(&other)
+                && !self.remembers(other.own)
+        })
     }
 
     fn remembers(&self, operation: OperationId) -> bool {
-        self.operations().any(|write| write.has_replaced(operation))
+        self.operations().any(|write| write.has_replaced(operation) && !self.is_stray(&write))
+    }
+
+    /// Whether a write is a first attempt whose retry was stored elsewhere. It hides nothing: it may have met other retried writes in
+    /// another order than the retry, which is the attempt that its client knows of.
+    fn is_stray(&self, write: &Operations<'_>) -> bool {
+        !write.retried.contains(write.own)
+            && self.operations().any(|other| other.retried.contains(write.own))
     }
 
     /// The deletes that nothing has replaced, ascending by dot.

@@ -148,6 +148,28 @@ fn only_other_retries_make_a_key_forget_a_retried_operation() {
 }
 
 #[test]
+fn the_order_of_the_retries_decides_and_not_that_of_the_stray_attempts() {
+    let retried = |mut minted: Minted| {
+        minted.note_retry();
+        minted.set
+    };
+    let shown = |left: &VersionSet, right: &VersionSet| -> Vec<OperationId> {
+        left.merge(right).values().map(|(_, version)| version.operation).collect()
+    };
+    let old = put(&VersionSet::empty(), A, Replaces::Latest, 1).set;
+    let read = || Replaces::Context { context: old.clock().clone() };
+
+    let put_first = delete(&put(&old, B, read(), 2).set, B, Replaces::Latest, 3).set;
+    let deleted = retried(delete(&old, A, Replaces::Latest, 3));
+    let written = retried(put(&deleted, A, read(), 2));
+    assert_eq!(shown(&written, &put_first), [operation(2)]);
+
+    let delete_first = put(&delete(&old, B, Replaces::Latest, 3).set, B, Replaces::Latest, 2).set;
+    let deleted = retried(delete(&retried_put(&old, 2), A, Replaces::Latest, 3));
+    assert_eq!(shown(&deleted, &delete_first), []);
+}
+
+#[test]
 fn a_deleted_counter_stays_deleted_beside_a_hidden_attempt() {
     let increment = |set: &VersionSet, actor, number| {
         let change = Change::Operation(Box::new(Operation::Increment { by: 5 }));

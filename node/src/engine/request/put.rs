@@ -234,6 +234,10 @@ impl Put {
         turn.wake_at(self.patience_ns(turn).max(turn.now.mono_ns + 1));
         match result {
             LookupResult::Searching => Progress::Waiting,
+            LookupResult::TooLate => {
+                // A client that is still waiting sends another attempt.
+                self.fail(turn, RequestError::Overloaded { retry_after_ms: limits::RETRY_AFTER_MS })
+            }
             LookupResult::Found { set, .. } if self.has_searched => {
                 self.phase = Phase::Searching;
                 self.apply(turn, StoreWrite::Merge { set });

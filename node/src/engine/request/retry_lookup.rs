@@ -11,7 +11,8 @@
 //!
 //! The lookup does not wait for silent nodes, because the usual reason for a retry is that the first coordinator has just died. But it
 //! does wait until W nodes have replied. With fewer the write would fail anyway, and would leave an attempt on a node that is cut off. If an
-//! earlier attempt then succeeded, no record would remember that there was a retry.
+//! earlier attempt then succeeded, no record would remember that there was a retry. Other writes may replace that attempt during the wait.
+//! So a retry that had to wait is refused if a record may have forgotten its id.
 //!
 //! A coordinator also uses this lookup when it must end an upload that it has no record of.
 
@@ -45,6 +46,8 @@ pub(crate) enum LookupResult {
         /// No other record can contain it either.
         certain: bool,
     },
+    /// The replies came so late that an earlier attempt may have been applied and forgotten meanwhile.
+    TooLate,
 }
 
 /// What the lookup searches for in a key's records.
@@ -79,6 +82,8 @@ pub(crate) struct RetryLookup {
     /// The nodes that have replied in any way, and how many must before silent ones are passed over.
     replied: Owners,
     least_replies: usize,
+    /// A timeout has found too few replies.
+    is_overdue: bool,
     /// The merge of all records received.
     heard: VersionSet,
     /// A record's list of operation ids is full, so this id may have been evicted.
@@ -116,6 +121,7 @@ impl RetryLookup {
             answers: Quorum::new(all.len(), &all, |node| turn.reaches(node)),
             replied: Owners::new(),
             least_replies: 0,
+            is_overdue: false,
             heard: VersionSet::empty(),
             has_full_list: false,
             may_hide,
@@ -240,8 +246,9 @@ impl RetryLookup {
     /// Handles the timer: stops waiting for silent nodes, and for all nodes halfway to the deadline.
     pub(crate) fn handle_timeout(&mut self, turn: &mut Turn<'_>) -> LookupResult {
         let is_late = turn.now.mono_ns >= self.until_ns;
+        self.is_overdue |= !self.has_heard_enough();
         if is_late && self.has_heard_enough() {
-            return LookupResult::NotFound { certain: false };
+            return self.not_found(false);
         }
         let end_ns = if is_late { self.deadline_ns } else { self.until_ns };
         turn.wake_at(end_ns.min(turn.now.after_ms(limits::SILENCE_MS)));
@@ -254,11 +261,18 @@ impl RetryLookup {
         RequestError::Unavailable { needed, got, causes: self.answers.failures() }
     }
 
+    fn not_found(&self, certain: bool) -> LookupResult {
+        match self.is_overdue && self.has_full_list {
+            true => LookupResult::TooLate,
+            false => LookupResult::NotFound { certain },
+        }
+    }
+
     fn verdict(&self) -> LookupResult {
         match self.answers.is_settled() {
             true => {
                 let certain = self.answers.is_complete() && !self.has_full_list && !self.may_hide;
-                LookupResult::NotFound { certain }
+                self.not_found(certain)
             }
             false => LookupResult::Searching,
         }

@@ -228,6 +228,8 @@ impl Paxos {
             true => wall_ms,
             false => turn.clocks.written_ms(turn.now),
         };
+        // Until a peer has told it the time, this node's clock may be the one that is fast. It must then delete nothing as expired.
+        let wall_ms = if turn.clocks.is_unconfirmed() { 0 } else { wall_ms };
         let proposal = || {
             Box::new(Proposal {
                 won,
