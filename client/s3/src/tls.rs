@@ -30,6 +30,11 @@ pub(crate) struct Tls {
 impl Tls {
     pub(crate) fn load(&mut self, files: Option<&(PathBuf, PathBuf)>) -> Result<(), StartError> {
         let Some((chain_file, key_file)) = files else { return Ok(()) };
+        // A pipe can be read only once, and opening it again would block.
+        let is_pipe = |file: &Path| file.metadata().is_ok_and(|found| !found.is_file());
+        if self.acceptor.is_some() && (is_pipe(chain_file) || is_pipe(key_file)) {
+            return Ok(());
+        }
         let contents = [read(chain_file)?, read(key_file)?];
         if self.tried.as_ref() == Some(&contents) {
             return Ok(());
@@ -117,7 +122,15 @@ fn parse_chain(file: &Path, bytes: &[u8]) -> Result<Vec<CertificateDer<'static>>
     let Some((_, issuers)) = chain.split_first() else {
         return Err(StartError::Pem(file.to_owned(), pem::Error::NoItemsFound));
     };
-    // The PEM parser skips a certificate in DER or with a broken first line, and TLS sends the issuers without parsing them.
+    // The PEM parser skips a certificate in DER, with a broken first line or with another label. TLS sends the issuers without parsing them.
+    let other_labels =
+        ["BEGIN TRUSTED CERTIFICATE-", "BEGIN X509 CERTIFICATE-", "BEGIN PKCS7-", "BEGIN CMS-"];
+    if let Some(label) = other_labels.into_iter().find(|it| find(&text, it.as_bytes()).is_some()) {
+        let label = label.trim_end_matches('-');
+        let cause =
+            format!("it has a section {label}. Convert that to BEGIN CERTIFICATE with openssl");
+        return Err(StartError::File(file.to_owned(), io::Error::other(cause)));
+    }
     let has_skipped =
         text.contains(&0) || find_iter(&text, b"END CERTIFICATE-").count() > chain.len();
     let is_damaged = |issuer: &CertificateDer| RootCertStore::empty().add(issuer.clone()).is_err();

@@ -228,7 +228,7 @@ def test_a_put_that_is_not_presigned_takes_no_headers_in_its_query(site, s3, at)
     assert code(s3.get_object, **at) == "NoSuchKey"
 
 
-@pytest.mark.parametrize("damage", ["line", "begin", "der"])
+@pytest.mark.parametrize("damage", ["line", "begin", "der", "label"])
 def test_a_chain_with_a_damaged_issuer_is_refused(site, damage):
     site.tls()
     whole = (site.dir / "s3.pem").read_bytes()
@@ -236,6 +236,7 @@ def test_a_chain_with_a_damaged_issuer_is_refused(site, damage):
     issuer = {
         "line": b"".join(lines[:2] + lines[3:]),
         "begin": whole[1:],
+        "label": whole.replace(b"CERTIFICATE", b"TRUSTED CERTIFICATE"),
         "der": base64.b64decode(b"".join(lines[1:-1])),
     }
     (site.dir / "chain.pem").write_bytes(whole + issuer[damage])
@@ -295,6 +296,14 @@ def test_an_announced_sha256_is_checked_with_a_v2_signature(site, s3, bucket, at
         request = AWSRequest("PUT", url, {"x-amz-content-sha256": digest})
         HmacV1Auth(Credentials(site.key["access_key"], site.key["secret_key"])).add_auth(request)
         assert end(begin(url, dict(request.headers), len(body)), body) == expected
+
+
+def test_a_checksum_type_is_read_in_any_case(s3, at):
+    upload = s3.create_multipart_upload(**at, ChecksumAlgorithm="CRC32", ChecksumType="full_object")["UploadId"]
+    etag = s3.upload_part(**at, UploadId=upload, PartNumber=1, Body=b"hello", ChecksumAlgorithm="CRC32")["ETag"]
+    parts = {"Parts": [{"PartNumber": 1, "ETag": etag}]}
+    done = s3.complete_multipart_upload(**at, UploadId=upload, MultipartUpload=parts, ChecksumType="full_object")
+    assert done["ChecksumType"] == "FULL_OBJECT"
 
 
 def test_a_checksum_in_an_http_trailer_is_refused(site, s3, bucket):

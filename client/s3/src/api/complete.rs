@@ -219,7 +219,8 @@ async fn chosen_parts(
 /// The object's checksum, which must be the one that the request announces.
 fn checksum(call: &Call, open: &Open, parts: &[StoredPart]) -> S3Result<Option<Checksum>> {
     let announced = Checksum::announced(&call.headers)?;
-    let asked = call.header("x-amz-checksum-type");
+    let asked = call.header("x-amz-checksum-type").map(str::to_ascii_uppercase);
+    let asked = asked.as_deref();
     let kind = open.kind.as_ref().map(ChecksumType::as_str).or(asked);
     require!(
         asked.is_none() || asked == kind,

@@ -244,7 +244,9 @@ fn checksum_type(
     algorithm: Option<Algorithm>,
     asked: Option<&str>,
 ) -> S3Result<Option<&'static str>> {
-    match (algorithm, asked) {
+    // Amazon's CRT client writes it in lower case.
+    let asked = asked.map(str::to_ascii_uppercase);
+    match (algorithm, asked.as_deref()) {
         (None, None) => Ok(None),
         (Some(it), None | Some(ChecksumType::COMPOSITE)) if it != Algorithm::Crc64Nvme => {
             Ok(Some(ChecksumType::COMPOSITE))
