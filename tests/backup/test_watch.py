@@ -109,4 +109,6 @@ def test_a_closed_output_takes_no_events_and_no_export(cluster):
     site.kv("put", "dark", "on")
     for command in "watch --once --state state", "export":
         site.run("sh", "-c", f'"$0" {command} >&-', KV, exits=6)
+    for command in "watch --once --state state", "export", "get dark":
+        site.run("sh", "-c", f'"$0" {command} 1</dev/null', KV, exits=6)
     assert b"dark" in site.kv("watch", "--once", "--state", "state")

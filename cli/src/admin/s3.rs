@@ -9,7 +9,6 @@ use kvorum_client::{Client, Config};
 use kvorum_node::config::{LogConfig, LogFormat};
 use kvorum_node::runtime::NonFatalSignals;
 use kvorum_s3::{Options, SPARE_PIECES, Server, StartError};
-use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use serde_json::{Value, json};
 
 use crate::admin::node;
@@ -164,8 +163,7 @@ pub(crate) fn run(options: &S3Arguments, output: Output) -> Outcome<ExitCode> {
     // `s3s` logs every refused request as an error, and signatures at lower levels.
     let format = if output.is_json() { LogFormat::Json } else { LogFormat::Text };
     node::begin(&LogConfig { level: format!("{},s3s=off", options.log_level), format })?;
-    let maximum = getrlimit(Resource::Nofile).maximum;
-    let _ = setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum });
+    crate::terminal::files::raise_open_files();
     wait_on(tokio::runtime::Builder::new_multi_thread(), async {
         let client =
             connect_with(&options.connection, output, |it: Config| it.spare_pieces(SPARE_PIECES))

@@ -95,6 +95,8 @@ const TEMPORARY: [ExitCode; 3] = [ExitCode::Unavailable, ExitCode::Unknown, Exit
 const REPEATED_SIGNAL_WITHIN: Duration = Duration::from_millis(100);
 
 pub(crate) async fn run(options: &MirrorArguments, output: Output) -> Outcome<ExitCode> {
+    // The scan of each bucket keeps a few files open.
+    crate::terminal::files::raise_open_files();
     let status = Arc::new(Status::new(output));
     let ended = run_until_stopped(options, &status, output).await;
     status.remarks.flush();

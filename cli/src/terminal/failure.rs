@@ -50,12 +50,15 @@ impl Failure {
     pub(crate) fn file(doing: &str, path: &Path, error: &io::Error) -> Failure {
         let number = Errno::from_io_error(error);
         Failure {
-            is_of_disk: matches!(number, Some(Errno::NOSPC | Errno::DQUOT | Errno::IO)),
+            is_of_disk: matches!(
+                number,
+                Some(Errno::NOSPC | Errno::DQUOT | Errno::IO | Errno::MFILE | Errno::NFILE)
+            ),
             ..Failure::usage(format!("cannot {doing} {}: {error}", path.display()))
         }
     }
 
-    /// Whether a disk of this machine is full or has failed.
+    /// Whether a disk of this machine is full or has failed, or no more files can be opened.
     pub(crate) fn is_of_disk(&self) -> bool {
         self.is_of_disk
     }

@@ -15,6 +15,7 @@ use kvorum_protocol::text;
 use kvorum_ring::KeyHash;
 use rustix::fs::{Access, XattrFlags, access, fremovexattr, fsetxattr, getxattr};
 use rustix::io::Errno;
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 use crate::terminal::failure::{Failure, Outcome};
 use crate::terminal::output::units;
@@ -74,6 +75,12 @@ pub(crate) fn write_text(path: &Path, text: &str) -> Outcome<()> {
         Target::File(path) => fs::write(path, text),
     });
     written.map_err(|error| Failure::file("write", path, &error))
+}
+
+/// Raises the limit on open files as far as this process may. If that fails, the old limit stays.
+pub(crate) fn raise_open_files() {
+    let maximum = getrlimit(Resource::Nofile).maximum;
+    let _ = setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum });
 }
 
 /// Creates or empties a file for a program's state. It may name keys, so a new one is closed to other users.

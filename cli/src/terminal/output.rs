@@ -91,6 +91,7 @@ impl Output {
 
     /// Prints a line on standard output.
     pub(crate) fn line(&self, text: &str) -> Outcome<()> {
+        super::closed_output::check_not_read_only()?;
         let mut stdout = io::stdout().lock();
         stdout.write_all(self.stdout_style.escape(text).as_bytes())?;
         stdout.write_all(b"\n")?;
@@ -99,6 +100,7 @@ impl Output {
 
     /// Prints bytes on standard output, unchanged.
     pub(crate) fn raw(&self, bytes: &[u8]) -> Outcome<()> {
+        super::closed_output::check_not_read_only()?;
         let mut stdout = io::stdout().lock();
         stdout.write_all(bytes)?;
         Ok(stdout.flush()?)

@@ -166,11 +166,14 @@ fn is_virtual_host(endpoint: &str, bucket: &str) -> bool {
 async fn open_at(endpoint: &str, name: &str, (bucket, path): (&str, &str)) -> Outcome<Repository> {
     // This fails only if a provider is installed already.
     let _ = rustls::crypto::ring::default_provider().install_default();
-    let forbids_http = variable("AWS_ALLOW_HTTP")
-        .is_some_and(|it| ["0", "false", "off", "no", "n"].contains(&&*it.to_ascii_lowercase()));
-    if forbids_http && endpoint.starts_with("http://") {
-        return Err(Failure::usage("AWS_ALLOW_HTTP forbids the store's address, which has no TLS")
-            .advise("Give an address that begins with https://, or unset that variable."));
+    let forbids_http = variable("AWS_ALLOW_HTTP").is_some_and(|it| {
+        !["1", "true", "on", "yes", "y"].contains(&&*it.trim().to_ascii_lowercase())
+    });
+    if forbids_http && endpoint.to_ascii_lowercase().starts_with("http://") {
+        return Err(Failure::usage(
+            "the store's address has no TLS, and AWS_ALLOW_HTTP is not true",
+        )
+        .advise("Give an address that begins with https://, or unset that variable."));
     }
     // Plain HTTP is used only if the endpoint's URL says so. Some stores lack DeleteObjects, which would not save a request here.
     let mut builder = builder_from_variables()

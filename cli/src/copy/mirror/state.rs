@@ -55,8 +55,14 @@ impl State {
         })?;
         warn_of_other_owner(directory, MEMBERS, output);
         let saved = read_state(&directory.join(MEMBERS))?;
-        let [from, to]: [BTreeSet<String>; 2] =
-            saved.as_ref().and_then(|it| serde_json::from_slice(it).ok()).unwrap_or_default();
+        let known = saved.as_ref().and_then(|it| serde_json::from_slice(it).ok());
+        // A damaged file of the mirror's own is no JSON at all.
+        let is_json = |it: &Vec<u8>| serde_json::from_slice::<serde_json::Value>(it).is_ok();
+        if known.is_none() && saved.as_ref().is_some_and(is_json) {
+            let message = format!("{} is not a mirror's file", directory.join(MEMBERS).display());
+            return Err(Failure::usage(message).advise("Give --state a directory of its own."));
+        }
+        let [from, to]: [BTreeSet<String>; 2] = known.unwrap_or_default();
         if !is_same_cluster(source, &from).await || !is_same_cluster(target, &to).await {
             if saved.is_some() && !overwrite {
                 return Err(Failure::new(ExitCode::Refused, format!("{} belongs to a mirror with another source or target", directory.display()))
@@ -190,8 +196,9 @@ pub(super) fn read_json<T: DeserializeOwned>(file: &Path) -> Outcome<Option<T>> 
 
 /// The files that have the extension of a bucket's state.
 fn bucket_files(directory: &Path) -> io::Result<Vec<PathBuf>> {
-    const EXTENSIONS: [&str; 8] = [
+    const EXTENSIONS: [&str; 9] = [
         "pairs",
+        "new",
         "generation",
         "target",
         "disks",
@@ -203,7 +210,12 @@ fn bucket_files(directory: &Path) -> io::Result<Vec<PathBuf>> {
     let mut files = Vec::new();
     for entry in fs::read_dir(directory)? {
         let file = entry?.path();
-        if file.extension().is_some_and(|found| EXTENSIONS.iter().any(|it| found == *it)) {
+        // A killed mirror may leave `.members.json.new`.
+        let is_hidden =
+            file.file_name().is_some_and(|name| name.as_encoded_bytes().starts_with(b"."));
+        if !is_hidden
+            && file.extension().is_some_and(|found| EXTENSIONS.iter().any(|it| found == *it))
+        {
             files.push(file);
         }
     }

@@ -69,6 +69,10 @@ fn start_guard() -> io::Result<Pid> {
     let mut guard = Command::new(program);
     guard.arg0(&*GUARD_NAME.to_string_lossy()).args(arguments.iter().skip(1));
     guard.env(CALLER_VARIABLE, getpid().as_raw_pid().to_string());
+    if crate::terminal::closed_output::was_closed() {
+        // Writes to this fail like those to a closed output, which the command would have inherited.
+        guard.stdout(std::fs::File::open("/dev/null")?);
+    }
     start_by_fork(&mut guard);
     Ok(Pid::from_child(&guard.spawn()?))
 }

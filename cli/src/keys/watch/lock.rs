@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 use crate::terminal::exit_code::ExitCode;
 use crate::terminal::failure::{Failure, Outcome};
-use crate::terminal::files::{Target, beside};
+use crate::terminal::files::{Target, beside, inherit};
 
 /// A locked file beside the state. The state itself cannot be locked, because each save replaces it.
 pub(super) struct StateLock {
@@ -18,7 +18,7 @@ impl StateLock {
     /// `None` if the state is no regular file, or if its directory takes no lock. Reading or saving the state reports what is wrong there.
     ///
     /// # Errors
-    /// Another watch has the lock.
+    /// Another watch has the lock, or this user may not open it.
     pub(super) fn take(state: &Path) -> Outcome<Option<StateLock>> {
         if fs::metadata(state).is_ok_and(|found| !found.is_file()) {
             return Ok(None);
@@ -26,10 +26,17 @@ impl StateLock {
         let Ok(Target::File(target)) = Target::of(state) else { return Ok(None) };
         let path = beside(&target, "lock");
         loop {
-            // A killed watch of another user may have left a file that can only be read.
-            let Ok(file) = File::create(&path).or_else(|_| File::open(&path)) else {
-                return Ok(None);
+            // Another user's watch may have created a file that can only be read.
+            let file = match File::create(&path).or_else(|_| File::open(&path)) {
+                Ok(file) => file,
+                Err(error) if path.exists() => {
+                    return Err(Failure::file("lock", &path, &error)
+                        .advise("Remove that file if no other watch is running."));
+                }
+                Err(_) => return Ok(None),
             };
+            // Whoever may use the state must be able to lock it. Best effort: only root may change an owner.
+            let _ = inherit(&file, &target);
             match file.try_lock() {
                 Ok(()) if is_removed(&file) => {}
                 Ok(()) => return Ok(Some(StateLock { path, _file: file })),
