@@ -390,7 +390,8 @@ def test_a_prune_keeps_the_files_that_other_programs_have_put_beside_a_backup(si
 
 def test_a_backup_does_not_skip_the_checks_of_a_manifest_that_reads_as_damaged_at_first(site, store):
     site.kv("backup", "create", "s3://backups/kv")
-    answers = [(200, b"")] * 2
+    manifest = next(body for path, body in store.files.items() if path.endswith("manifests/1"))
+    answers = [(200, b"x" + manifest[1:])] * 2
     store.fault = lambda _, path: answers.pop() if answers and path.endswith("manifests/1") else None
     site.kv("backup", "create", "s3://backups/kv", "--prefix", "another-scope", exits=7)
 
