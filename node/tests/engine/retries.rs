@@ -35,7 +35,7 @@ fn attempts_beside_a_cut(coordinators: [usize; 2]) -> (Cluster, Vec<usize>) {
     for other in &owners[1..] {
         cluster.cuts.extend([(owners[0], *other), (*other, owners[0])]);
     }
-    let mut put = cluster.put_request(&key("k"), "stray", Replaces::Latest);
+    let mut put = cluster.put_request(&key("k"), "duplicate", Replaces::Latest);
     put.options.deadline_ms = 10_000;
     for coordinator in coordinators {
         let request = cluster.ask(owners[coordinator], Request::Put(put.clone()));
@@ -52,10 +52,10 @@ fn attempts_beside_a_cut(coordinators: [usize; 2]) -> (Cluster, Vec<usize>) {
 #[test]
 fn an_attempt_on_a_cut_off_owner_stays_hidden_after_many_writes_and_a_delete() {
     let (mut cluster, owners) = attempts_beside_a_cut([0, 1]);
-    let stray = cluster.holdings(&key("k"))[0].clone().expect("the attempt is stored");
+    let duplicate = cluster.holdings(&key("k"))[0].clone().expect("the attempt is stored");
     let shown = |cluster: &mut Cluster| -> Vec<_> {
-        let merged = cluster.holdings(&key("k"))[1].as_ref().unwrap().merge(&stray);
-        assert!(merged.version(stray.versions()[0].0).is_some(), "no write has covered it");
+        let merged = cluster.holdings(&key("k"))[1].as_ref().unwrap().merge(&duplicate);
+        assert!(merged.version(duplicate.versions()[0].0).is_some(), "no write has covered it");
         merged.values().map(|(_, version)| version.value.clone()).collect()
     };
     for _ in 0..3 * SUPERSEDED_IDS {
@@ -96,7 +96,7 @@ fn a_cut_off_owner_stores_no_retry() {
 }
 
 #[test]
-fn an_owner_with_a_stray_attempt_catches_up_before_a_write_with_a_newer_context() {
+fn an_owner_with_a_duplicate_catches_up_before_a_write_with_a_newer_context() {
     let (mut cluster, owners) = attempts_beside_a_cut([0, 1]);
     let read = context(&cluster.get(owners[1], &key("k")).context);
     cluster.cuts.clear();

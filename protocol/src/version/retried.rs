@@ -1,8 +1,8 @@
-//! The retried operations that a write remembers, so that a stray attempt stays hidden however late it arrives.
+//! The retried operations that a write remembers, so that a duplicate stays hidden however late it arrives.
 //!
-//! A node can store an attempt of a write and then be cut off, while another attempt succeeds elsewhere. The stray attempt has its own dot,
+//! A node can store an attempt of a write and then be cut off, while another attempt succeeds elsewhere. The duplicate has its own dot,
 //! which no later write covers. Readers recognise it only by its operation id, and [`SupersededIds`](super::SupersededIds) forgets that
-//! id after a few writes. Only a retried operation can have a stray attempt, and retries are rare. So their ids are kept in a second list,
+//! id after a few writes. Only a retried operation can have a duplicate, and retries are rare. So their ids are kept in a second list,
 //! which only other retries can fill.
 //!
 //! That needs the attempt that succeeds to be a retry. So a retry is not stored by a node that hears too few others to succeed
@@ -88,7 +88,7 @@ impl Minted {
 }
 
 impl VersionSet {
-    /// Whether a write with this context could miss a stray attempt: the context covers writes that this set lacks, and a value here would
+    /// Whether a write with this context could miss a duplicate: the context covers writes that this set lacks, and a value here would
     /// stay. The write would replace the unknown ones without recording their ids, so that value would never be hidden.
     pub fn is_behind_beside_value(&self, context: &Clock) -> bool {
         !self.clock.descends(context) && self.written().any(|(dot, _)| !context.covers(*dot))

@@ -237,18 +237,19 @@ impl VersionSet {
         }
         self.operations().any(|other| {
             other.has_replaced(version.operation)
-                && !self.is_stray(&other)
+                && !self.is_retried_elsewhere(&other)
                 && !self.remembers(other.own)
         })
     }
 
     fn remembers(&self, operation: OperationId) -> bool {
-        self.operations().any(|write| write.has_replaced(operation) && !self.is_stray(&write))
+        self.operations()
+            .any(|write| write.has_replaced(operation) && !self.is_retried_elsewhere(&write))
     }
 
     /// Whether a write is a first attempt whose retry was stored elsewhere. It hides nothing: it may have met other retried writes in
     /// another order than the retry, which is the attempt that its client knows of.
-    fn is_stray(&self, write: &Operations<'_>) -> bool {
+    fn is_retried_elsewhere(&self, write: &Operations<'_>) -> bool {
         !write.retried.contains(write.own)
             && self.operations().any(|other| other.retried.contains(write.own))
     }

@@ -120,35 +120,35 @@ fn retried_put(set: &VersionSet, number: usize) -> VersionSet {
 
 #[test]
 fn only_other_retries_make_a_key_forget_a_retried_operation() {
-    let stray = put(&VersionSet::empty(), B, Replaces::Latest, 1).set;
-    let shows_stray = |set: &VersionSet| {
+    let duplicate = put(&VersionSet::empty(), B, Replaces::Latest, 1).set;
+    let shows_duplicate = |set: &VersionSet| {
         assert_eq!(decode::<VersionSet>(encode(set)).as_ref(), Ok(set));
-        set.merge(&stray).values().any(|(_, version)| version.operation == operation(1))
+        set.merge(&duplicate).values().any(|(_, version)| version.operation == operation(1))
     };
     let mut set = retried_put(&VersionSet::empty(), 1);
-    assert!(shows_stray(&set), "a write does not hide itself");
+    assert!(shows_duplicate(&set), "a write does not hide itself");
     for number in 100..200 {
         set = put(&set, A, Replaces::Latest, number).set;
-        assert!(!shows_stray(&set), "{number}");
+        assert!(!shows_duplicate(&set), "{number}");
         if number % 10 == 0 {
             set = delete(&set, A, Replaces::Latest, number + 1_000).set;
-            assert!(!shows_stray(&set), "{number}");
+            assert!(!shows_duplicate(&set), "{number}");
         }
     }
     for number in 2..=RETRIED_IDS {
         set = retried_put(&set, number);
     }
     set = put(&set, A, Replaces::Latest, 200).set;
-    assert!(!shows_stray(&set));
+    assert!(!shows_duplicate(&set));
     assert!(matches!(set.find_operation(operation(1)), Some(Found::Superseded { .. })));
 
     set = put(&retried_put(&set, 201), A, Replaces::Latest, 202).set;
     assert_eq!(set.versions()[0].1.retried.len(), RETRIED_IDS);
-    assert!(shows_stray(&set));
+    assert!(shows_duplicate(&set));
 }
 
 #[test]
-fn the_order_of_the_retries_decides_and_not_that_of_the_stray_attempts() {
+fn the_order_of_the_retries_decides_and_not_that_of_the_first_attempts() {
     let retried = |mut minted: Minted| {
         minted.note_retry();
         minted.set
@@ -175,9 +175,9 @@ fn a_deleted_counter_stays_deleted_beside_a_hidden_attempt() {
         let change = Change::Operation(Box::new(Operation::Increment { by: 5 }));
         set.mint(actor, Replaces::Latest, change, operation(number)).expect("minted").set
     };
-    let stray = increment(&VersionSet::empty(), B, 1);
+    let duplicate = increment(&VersionSet::empty(), B, 1);
     let deleted = delete(&increment(&VersionSet::empty(), A, 1), A, Replaces::Latest, 2).set;
-    let merged = deleted.merge(&stray);
+    let merged = deleted.merge(&duplicate);
     assert_eq!(State::of(&merged), Ok(None));
     let shown = |set: &VersionSet| State::of(set).expect("readable").map(|state| state.shown());
     assert_eq!(shown(&increment(&merged, B, 3)), shown(&increment(&deleted, A, 3)));
@@ -185,17 +185,17 @@ fn a_deleted_counter_stays_deleted_beside_a_hidden_attempt() {
 
 #[test]
 fn a_hidden_attempt_does_not_keep_its_key_from_expiring() {
-    let stray = put(&VersionSet::empty(), B, Replaces::Latest, 1).set;
+    let duplicate = put(&VersionSet::empty(), B, Replaces::Latest, 1).set;
     let short = Change::Value { bytes: Bytes::new(), expires_at_ms: Some(9) };
     let replaced =
         retried_put(&VersionSet::empty(), 1).mint(A, Replaces::Latest, short, operation(2));
-    let merged = replaced.expect("minted").set.merge(&stray);
+    let merged = replaced.expect("minted").set.merge(&duplicate);
     assert_eq!((merged.live(), merged.expires_at_ms()), (2, Some(9)));
     assert!(merged.expired(8).is_none());
-    assert!(merged.expired(9).expect("it has expired").merge(&stray).is_tombstone());
+    assert!(merged.expired(9).expect("it has expired").merge(&duplicate).is_tombstone());
 
     let deleted = delete(&retried_put(&VersionSet::empty(), 1), A, Replaces::Latest, 2).set;
-    let tombstone = deleted.merge(&stray).expired(0).expect("nothing is shown");
+    let tombstone = deleted.merge(&duplicate).expired(0).expect("nothing is shown");
     assert!(tombstone.is_tombstone() && tombstone.find_operation(operation(1)).is_some());
 }
 

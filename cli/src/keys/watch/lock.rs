@@ -35,7 +35,7 @@ impl StateLock {
                 }
                 Err(_) => return Ok(None),
             };
-            // Whoever may use the state must be able to lock it. Best effort: only root may change an owner.
+            // Every user of the state must be able to lock it. Best effort: only root may change an owner.
             let _ = inherit(&file, &target);
             match file.try_lock() {
                 Ok(()) if is_removed(&file) => {}
