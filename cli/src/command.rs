@@ -34,6 +34,7 @@ pub(crate) fn main() -> ExitCode {
     match run(arguments.verb, output) {
         Ok(code) => code,
         Err(failure) => {
+            let failure = failure.at_exit();
             output.failure(&failure);
             failure.code()
         }

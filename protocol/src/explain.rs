@@ -434,8 +434,8 @@ impl Merged {
     }
 }
 
-/// The written versions: all but open uploads.
-fn shown(versions: &[KeptVersion]) -> impl Iterator<Item = &KeptVersion> {
+/// All versions but open uploads.
+fn written_versions(versions: &[KeptVersion]) -> impl Iterator<Item = &KeptVersion> {
     versions.iter().filter(|version| !version.open)
 }
 
@@ -493,7 +493,8 @@ impl Reports<'_> {
                 // If the other owner has seen an event that the holder has not, that event may have replaced the version.
                 let excused = !held.clock.descends(&seen.clock);
                 // Expiry and aborted uploads remove a version without an event.
-                let lasts = shown(&held.versions).filter(|version| version.expires_at_ms.is_none());
+                let lasts = written_versions(&held.versions)
+                    .filter(|version| version.expires_at_ms.is_none());
                 let of = lasts.filter(|version| !excused && differs(version.dot));
                 findings.extend(of.map(|version| Finding::Contradiction {
                     holder,
@@ -600,7 +601,9 @@ impl Reports<'_> {
     /// Whether this owner's live versions differ from those of the merge.
     fn shows_otherwise(self, owner: &Testimony, merged: &Merged) -> bool {
         let held = record(&owner.owned).map_or(&[][..], |record| &record.versions);
-        !shown(held).map(|version| version.dot).eq(shown(&merged.live).map(|version| version.dot))
+        !written_versions(held)
+            .map(|version| version.dot)
+            .eq(written_versions(&merged.live).map(|version| version.dot))
     }
 
     fn lack(self, owner: &Testimony, dot: Dot, live: bool) -> Lack {
@@ -809,7 +812,9 @@ impl Siblings {
                 owners: owners_with(*report, version.dot),
             }
         };
-        Siblings(shown(&merged.live).filter(|version| !version.hidden).map(sibling).collect())
+        Siblings(
+            written_versions(&merged.live).filter(|version| !version.hidden).map(sibling).collect(),
+        )
     }
 
     /// Whether there are siblings to resolve.

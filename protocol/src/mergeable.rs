@@ -315,6 +315,11 @@ crate::wire_enum! {
 }
 
 impl Operation {
+    /// Whether it carries a whole exported value, and not a change of the stored one.
+    pub fn is_import(&self) -> bool {
+        matches!(self, Operation::Join { .. } | Operation::Restore { .. })
+    }
+
     /// Approximate bytes of its arguments.
     pub fn bytes(&self) -> usize {
         let all = |parts: &[Bytes]| parts.iter().map(Bytes::len).sum();

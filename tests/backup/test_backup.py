@@ -17,6 +17,8 @@ import pytest
 from harness import KV, MIB, client, code, until
 from support import SEED, Cluster, Writers, change, contents, fill
 
+import kvorum
+
 
 def test_every_kind_of_value_restores_through_our_s3_gateway(cluster):
     source, target, store = cluster(3), cluster(1), cluster(1)
@@ -918,6 +920,19 @@ def test_a_signal_does_not_interrupt_an_export_that_overwrites_its_file(cluster)
     site.kv("import", file, "--existing", "keep")
 
 
+@pytest.mark.skipif(not shutil.which("strace"), reason="strace injects the error")
+def test_an_export_that_fails_while_it_overwrites_its_file_keeps_the_new_one(cluster):
+    site = cluster(1)
+    site.kv("put", "greeting", "hello")
+    (site.dir / "all.jsonl").write_bytes(b"old")
+    os.link(site.dir / "all.jsonl", site.dir / "link")
+    failing = "strace -f -o /dev/null -e trace=copy_file_range -e inject=copy_file_range:error=EIO:when=2"
+    said = site.run(*failing.split(), KV, "export", "all.jsonl", exits=6).stderr.decode()
+    [whole] = site.dir.glob(".all.jsonl.export-*")
+    assert whole.name in said
+    site.kv("import", whole)
+
+
 def test_an_export_keeps_a_linked_file_if_the_disk_has_no_room_for_its_replacement(cluster):
     site = cluster(1)
     unshare = "unshare", "--user", "--map-root-user", "--mount"
@@ -928,7 +943,7 @@ def test_an_export_keeps_a_linked_file_if_the_disk_has_no_room_for_its_replaceme
     site.kv("export", "before")
     site.kv("put", "new", stdin=os.urandom(450_000))
     script = """ mount -t tmpfs -o size=1m tmpfs disk && cp before disk/export && ln disk/export disk/yesterday &&
-        ! "$0" export disk/export && cmp before disk/export """
+        { "$0" export disk/export; test $? = 3; } && cmp before disk/export """
     assert b"No space left" in site.run(*unshare, "sh", "-c", script, KV).stderr
 
 
@@ -1362,3 +1377,30 @@ def test_a_restore_beside_too_many_siblings_advises_a_replacement(cluster):
     for number in range(64):
         site.kv("put", "cart", number, "--sibling")
     assert b"--existing replace" in site.run(KV, "restore", "repo", "--existing", "beside", exits=6).stderr
+
+
+@pytest.mark.parametrize("rule", ["lossy-lww", "counter"])
+def test_a_killed_replace_leaves_no_key_absent(cluster, rule):
+    site = cluster(1)
+    site.kv("bucket", "create", "merged", "--rule", rule)
+    bucket, keys = site.connect().bucket("merged"), [b"key%d" % number for number in range(300)]
+
+    def change_all(value):
+        for key in keys:
+            if rule == "counter":
+                bucket.update(key, kvorum.Increment(1))
+            else:
+                bucket.put(key, value)
+
+    change_all(b"old")
+    site.kv("export", "old.jsonl", "-b", "merged")
+    old = site.export("-b", "merged")
+    change_all(b"new")
+    first = site.export("-b", "merged", "--prefix", "key0")
+    site.impair_only_node(sync_ms=200)
+    running = site.spawn(KV, "import", "old.jsonl", "--existing", "replace")
+    until(lambda: site.export("-b", "merged", "--prefix", "key0") != first)
+    running.kill()
+    assert len(site.export("-b", "merged")) == len(old)
+    site.kv("import", "old.jsonl", "--existing", "replace")
+    assert site.export("-b", "merged") == old

@@ -391,3 +391,16 @@ def test_the_lease_is_renewed_and_signals_count_while_the_program_loads(site):
     finally:
         signal.signal(signal.SIGIO, previous)
     site.kv("lock", "loading", "--no-wait", "--", "true")
+
+
+def test_a_waiting_lock_notices_that_its_bucket_has_got_versioning(site):
+    site.kv("bucket", "create", "later", "--rule", "consensus")
+    site.kv("put", "job", "another holder", "-b", "later")
+    waiting = start(site, KV, "lock", "job", "-b", "later", "--", "touch", "ran-later", stderr=subprocess.PIPE)
+    with waiting:
+        assert b"waiting" in waiting.stderr.readline()
+        site.kv("bucket", "set", "later", "--versioning", "enabled")
+        site.kv("delete", "job", "-b", "later")
+        assert b"has versioning" in waiting.stderr.read()
+    assert (waiting.returncode, (site.dir / "ran-later").exists()) == (2, False)
+    site.kv("get", "job", "-b", "later", exits=1)

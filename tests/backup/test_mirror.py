@@ -1067,3 +1067,30 @@ def test_nodes_that_are_declared_lost_between_two_looks_of_the_mirror_are_a_loss
     mirror.wait()
     east.kv("mirror", *to, "--once", exits=7)
     assert len(west.kv("ls", "-b", "pairs").split()) == 200
+
+
+def test_a_single_run_copies_old_delete_markers_whose_keys_change_during_its_scan(cluster):
+    east, west = cluster(1), cluster(1)
+    mirror = "mirror", *west.as_target(), "--once", "-b", "docs"
+    east.kv("bucket", "create", "docs", "--rule", "consensus", "--versioning", "enabled")
+    source, target = east.s3(), west.s3()
+    keys = [{"Key": f"doc/{number}"} for number in range(100)]
+
+    def add_markers():
+        deleted = source.delete_objects(Bucket="docs", Delete={"Objects": keys})["Deleted"]
+        return [{"Key": it["Key"], "VersionId": it["DeleteMarkerVersionId"]} for it in deleted]
+
+    def newest_markers(s3):
+        markers = s3.list_object_versions(Bucket="docs")["DeleteMarkers"]
+        return {it["Key"]: it["LastModified"] for it in markers if it["IsLatest"]}
+
+    old_markers = [add_markers() for _ in range(8)]
+    east.kv(*mirror)
+    # A listing has whole seconds.
+    time.sleep(1)
+    add_markers()
+    run = east.spawn(KV, *mirror)
+    for markers in old_markers:
+        source.delete_objects(Bucket="docs", Delete={"Objects": markers})
+    assert run.wait(120) == 0
+    assert newest_markers(target) == newest_markers(source)

@@ -3,6 +3,8 @@
 import http.server
 import json
 import os
+import ssl
+import subprocess
 import threading
 import time
 import urllib.parse
@@ -456,3 +458,52 @@ def test_a_few_wrong_answers_for_a_listed_file_are_no_damage(site, store, answer
     store.fault = fault
     assert site.doc("backup", "verify", "s3://backups/kv")["intact"] == [1]
     assert left == [0]
+
+
+@pytest.mark.parametrize(
+    ("name", "value"),
+    [
+        ("HTTP_PROXY", "http://127.0.0.1:1\r"),
+        ("AWS_PROXY_URL", "htp://127.0.0.1:1"),
+        ("AWS_SERVER_SIDE_ENCRYPTION", "sse:kms"),
+    ],
+)
+def test_a_mistyped_setting_is_named(site, store, name, value):
+    assert name.encode() in site.run(KV, "backup", "create", "s3://backups/kv", exits=2, **{name: value}).stderr
+    assert not store.files
+
+
+def test_a_listing_that_does_not_advance_is_reported(site, store, monkeypatch):
+    page = b"<ListBucketResult><NextContinuationToken>same</NextContinuationToken></ListBucketResult>"
+    monkeypatch.setattr(Store, "listing", lambda *_: page)
+    process = site.spawn("sh", "-c", f"exec {KV} backup ls s3://backups/kv 2>&1", stdout=subprocess.PIPE)
+    assert b"does not advance" in process.stdout.readline()
+    process.kill()
+
+
+def test_a_redirect_from_https_to_http_is_not_followed(site, store):
+    plain_requests = []
+    store.fault = lambda _, path: plain_requests.append(path)
+    store.proxy_answers = [(200, b"<ListBucketResult/>")]
+
+    class Redirect(Store):
+        def do_GET(self):
+            self.send_response(301)
+            self.send_header("Location", f"http://127.0.0.1:{store.server_port}{self.path}")
+            self.end_headers()
+
+    request = "req -x509 -nodes -newkey ec -pkeyopt ec_paramgen_curve:P-256 -subj /CN=store -keyout key -out store.pem"
+    extensions = "-addext subjectAltName=IP:127.0.0.1 -addext basicConstraints=critical,CA:FALSE"
+    site.run("openssl", *request.split(), *extensions.split())
+    tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    tls.load_cert_chain(site.dir / "store.pem", site.dir / "key")
+    with http.server.ThreadingHTTPServer(("127.0.0.1", 0), Redirect) as secure:
+        secure.socket = tls.wrap_socket(secure.socket, server_side=True)
+        threading.Thread(target=secure.serve_forever, daemon=True).start()
+        variables = {"AWS_ENDPOINT_URL": f"https://127.0.0.1:{secure.server_port}", "SSL_CERT_FILE": "store.pem"}
+        listed = site.run(KV, "backup", "ls", "s3://backups/kv", exits=None, **variables)
+        secure.shutdown()
+    assert listed.returncode != 0
+    assert b"certificate" not in listed.stderr
+    assert store.proxy_answers
+    assert not plain_requests

@@ -5,7 +5,7 @@ import os
 import signal
 import subprocess
 
-from harness import KV, until
+from harness import KV, metrics, until
 from support import Writers
 
 
@@ -112,3 +112,24 @@ def test_a_closed_output_takes_no_events_and_no_export(cluster):
     for command in "watch --once --state state", "export", "get dark":
         site.run("sh", "-c", f'"$0" {command} 1</dev/null', KV, exits=6)
     assert b"dark" in site.kv("watch", "--once", "--state", "state")
+
+
+def test_watches_and_mirrors_say_when_they_reach_too_few_owners(cluster):
+    site, target = cluster(3), cluster(1)
+    site.kv("put", "flag", "on")
+    watch = site.start("watch")["process"]
+    mirror = site.start("mirror", *target.as_target(), "--admin", "127.0.0.1:0")
+    python_watch = site.enter_context(site.connect().bucket("default").watch(b""))
+    next(python_watch)
+    until(lambda: target.values() and metrics(mirror["admin"])["kvorum_mirror_lag_seconds"] < 2)
+
+    site.kill(["n1", "n2"])
+    until(lambda: (site.dir / "log").read_text().count('"no answer from n1, n2') == 1)
+    until(lambda: "in the source: no answer from n1, n2" in (site.dir / "log").read_text())
+    assert metrics(mirror["admin"])["kvorum_mirror_lag_seconds"] >= 10
+    until(lambda: "no answer from n1, n2" in str(python_watch.error))
+
+    site.start_node("n1")
+    until(lambda: python_watch.error is None)
+    site.kv("put", "flag", "off")
+    assert events(watch.stdout.readline()) == [("flag", ["off"])]

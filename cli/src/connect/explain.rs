@@ -49,7 +49,7 @@ pub(crate) fn read(doing: &str, error: &OperationError, topology: &Topology) -> 
 
 /// The failure to read the bytes of a large value.
 pub(crate) fn large_read(error: &OperationError, topology: &Topology) -> Failure {
-    let failure = Failure::new(code_of(error.class()), explain_read(error, topology));
+    let failure = Failure::new(code_of_operation(error), explain_read(error, topology));
     let failure = match failure.code() {
         ExitCode::Damaged => failure.advise("Put the value again, or delete the key.").advise(
             "If the key has siblings or versions, follow the advice of kv repair ls instead.",
@@ -59,16 +59,30 @@ pub(crate) fn large_read(error: &OperationError, topology: &Topology) -> Failure
     with_details(failure, error)
 }
 
-/// `unchanged` is appended to the message if the cluster was unavailable.
-fn failure(doing: &str, unchanged: &str, error: &OperationError, topology: &Topology) -> Failure {
-    let code = match &error.kind {
+fn code_of_operation(error: &OperationError) -> ExitCode {
+    match &error.kind {
         ErrorKind::Answered { error: RequestError::SessionUnmet { .. }, .. } => {
             ExitCode::SessionUnmet
         }
         // The credentials were revoked after the command had connected.
         ErrorKind::NoNode(_) if error.is_permanent() && error.is_not_applied() => ExitCode::Refused,
         _ => code_of(error.class()),
-    };
+    }
+}
+
+/// The warning for the [silent owners](kvorum_client::changes::SilentOwners) of a watched or mirrored bucket.
+pub(crate) fn silent_owners(nodes: &[NodeId], topology: &Topology) -> String {
+    let mut names = Vec::from_iter(nodes.iter().map(|node| topology.name_of(*node)));
+    names.sort();
+    format!(
+        "no answer from {}, so the changes of some keys are delayed. This machine must reach every node.",
+        names.join(", ")
+    )
+}
+
+/// `unchanged` is appended to the message if the cluster was unavailable.
+fn failure(doing: &str, unchanged: &str, error: &OperationError, topology: &Topology) -> Failure {
+    let code = code_of_operation(error);
     let message = match code {
         ExitCode::Unknown if error.retried => {
             format!("{doing}: {error}; an earlier attempt may have been applied")

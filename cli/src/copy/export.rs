@@ -36,7 +36,7 @@ use crate::terminal::closed_output;
 use crate::terminal::encoding::{key_text, quoted};
 use crate::terminal::exit_code::ExitCode;
 use crate::terminal::failure::{Failure, Outcome};
-use crate::terminal::files::{Target, beside, inherit, is_forbidden, replace};
+use crate::terminal::files::{PartlyOverwritten, Target, beside, inherit, is_forbidden, replace};
 use crate::terminal::output::{Output, units};
 use crate::terminal::progress::KeyProgress;
 use crate::terminal::signals::{RemovalOnSignal, cannot_watch};
@@ -136,7 +136,7 @@ async fn export(options: &ExportArguments, output: Output) -> Outcome<ExitCode> 
     written?;
     // An export without keys may be that of a cluster that has lost its data.
     let is_emptied = keys == 0 && destination.replaces_more_than(bytes);
-    let older = destination.persist(is_emptied || !left_out.is_empty()).map_err(unwritable)?;
+    let older = destination.persist(is_emptied || !left_out.is_empty())?;
     progress.end(&format!("{}, {}", units::plural(keys, "key"), units::bytes(bytes)));
     if keys == 0 && left_out.is_empty() && !options.prefix.is_empty() {
         let prefix = quoted(options.prefix());
@@ -314,8 +314,8 @@ impl Export {
         let start = self.sink.position;
         while let Some((place, failure)) = self.write_siblings(described, &key, &siblings).await? {
             if !self.sink.can_truncate {
-                let what = format!("The export failed at {}. {failure}", key_text(&key));
-                return Err(Failure::new(failure.code(), what).advise("Run it again."));
+                let place = format!("The export failed at {}. ", key_text(&key));
+                return Err(failure.prefix(&place).advise("Run the export again."));
             }
             self.sink.truncate(start).await?;
             siblings.remove(place);
@@ -534,8 +534,9 @@ impl Destination {
 
     /// Moves the finished export to its path. If it `lacks_values`, an existing file at that path may hold their last copy, so that file is
     /// renamed instead of replaced, and its new path is returned.
-    fn persist(self, lacks_values: bool) -> io::Result<Option<PathBuf>> {
+    fn persist(self, lacks_values: bool) -> Outcome<Option<PathBuf>> {
         let Destination::File(mut file, path) = self else { return Ok(None) };
+        let unwritable = |error| Failure::file("write", &path, &error);
         let mut names = (1_u64..).map(|number| {
             let mut name = path.clone().into_os_string();
             name.push(format!(".older-{number}"));
@@ -546,11 +547,25 @@ impl Destination {
         if let Some(older) = &older {
             // Best effort: only root may change a file's owner.
             let _ = inherit(file.as_file(), &path);
-            file.as_file().sync_all()?;
-            fs::rename(&path, older)?;
+            file.as_file().sync_all().map_err(unwritable)?;
+            fs::rename(&path, older).map_err(|error| {
+                Failure::file("keep the older export as", older, &error).advise(
+                    "It may have values that this export lacks, so it is unchanged. Export to a new file.",
+                )
+            })?;
         }
-        let is_renamed = replace(file.as_file(), Some(file.path()), &path)?;
-        file.disable_cleanup(is_renamed);
+        match replace(file.as_file(), Some(file.path()), &path) {
+            Ok(is_renamed) => file.disable_cleanup(is_renamed),
+            Err(error) if PartlyOverwritten::is(&error) => {
+                file.disable_cleanup(true);
+                let whole = file.path().display();
+                let advice = format!(
+                    "The whole export is in {whole}. Move it, or the next export removes it."
+                );
+                return Err(unwritable(error).advise(advice));
+            }
+            Err(error) => return Err(unwritable(error)),
+        }
         Ok(older)
     }
 }

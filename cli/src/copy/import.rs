@@ -34,6 +34,7 @@ use serde_json::json;
 use tokio::sync::mpsc;
 
 use crate::connect::connect;
+use crate::copy::import::input::InputFile;
 use crate::copy::import::keys::{Keys, Wanted};
 use crate::copy::import::lines::Wrong;
 use crate::copy::import::source::{Item, Source};
@@ -182,12 +183,16 @@ pub(crate) async fn run(options: &ImportArguments, output: Output) -> Outcome<Ex
         None => io::stdin().as_fd().try_clone_to_owned().map(File::from),
     }
     .map_err(unread)?;
-    let begins = match file.metadata().map_err(unread)?.is_file() {
+    let output = output.beside_input(&file);
+    let metadata = file.metadata().map_err(unread)?;
+    let length = metadata.is_file().then_some(metadata.len());
+    let begins = match metadata.is_file() {
         true => Some(file.stream_position().map_err(unread)?),
         false => None,
     };
     let open = |file: &File| {
-        let text = file.try_clone().and_then(input::text).map_err(unread)?;
+        let file = InputFile { file: file.try_clone().map_err(unread)?, length };
+        let text = input::text(file).map_err(unread)?;
         let source = Source::open(text.input, &options.table(), crdt::shown);
         let source = source.map_err(|wrong| Failure::usage(format!("{name}: {wrong}")))?;
         options.check(source.is_table())?;
@@ -330,7 +335,7 @@ impl Import {
     async fn write(&mut self, keys: Keys) -> Option<Wrong> {
         let (read, mut wanted) = mpsc::channel(KEYS_WAITING);
         // Read in a separate thread, so that blocking input does not stall the requests in flight.
-        std::thread::spawn(move || {
+        let reader = std::thread::spawn(move || {
             for key in keys {
                 let is_wrong = key.is_err();
                 if read.blocking_send(key).is_err() || is_wrong {
@@ -360,6 +365,10 @@ impl Import {
             if self.tally.failures.len() >= FAULTS {
                 break;
             }
+        }
+        if wanted.is_closed() {
+            // A decoder's panic must not pass for the end of the input.
+            reader.join().expect("reading does not panic");
         }
         drop(feed);
         while let Some(ended) = writes.next().await {

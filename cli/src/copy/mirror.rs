@@ -100,10 +100,7 @@ pub(crate) async fn run(options: &MirrorArguments, output: Output) -> Outcome<Ex
     let status = Arc::new(Status::new(output));
     let ended = run_until_stopped(options, &status, output).await;
     status.remarks.flush();
-    ended.map_err(|failure| {
-        // A service is not restarted after a usage error, but the disk of `--state` may recover.
-        if failure.is_of_disk() { Failure::unavailable(failure.message()) } else { failure }
-    })
+    ended
 }
 
 async fn run_until_stopped(

@@ -183,6 +183,15 @@ impl<'a> KeyWrite<'a> {
 
     /// Merges a CRDT state or a timestamped value into the key. Returns false if it has expired.
     async fn join(&mut self, value: &Value) -> Outcome<bool> {
+        self.import(value, None).await.map_err(|error| self.failed(&error))
+    }
+
+    /// Like [`KeyWrite::join`], but with a context, the value replaces what was read with that.
+    async fn import(
+        &mut self,
+        value: &Value,
+        replaces: Option<Context>,
+    ) -> Result<bool, OperationError> {
         let stored = value.stored.clone();
         let expires_at_ms = value.expires_at_ms;
         let change = match self.rule() {
@@ -193,10 +202,13 @@ impl<'a> KeyWrite<'a> {
         if self.target.writes_strictly() {
             update = update.strict();
         }
+        if let Some(context) = replaces {
+            update = update.context(context);
+        }
         match update.deadline(self.policy().deadline).send().await {
             Ok(_) => self.has_written = true,
             Err(error) if has_expired(&error) => return Ok(false),
-            Err(error) => return Err(self.failed(&error)),
+            Err(error) => return Err(error),
         }
         Ok(true)
     }
@@ -297,6 +309,10 @@ impl<'a> KeyWrite<'a> {
             format!("cannot {}: another client is writing the key", self.doing),
         )
     }
+}
+
+fn is_old_node(error: &OperationError) -> bool {
+    matches!(error.refusal(), Some(RequestError::OldNode { .. }))
 }
 
 /// Whether the value expired before it reached the node.

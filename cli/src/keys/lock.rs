@@ -136,18 +136,8 @@ async fn take_lease(
     let key = args::key(options.name.clone(), false)?;
     let client = connect(&options.connection, output).await?;
     check_consensus(&client, &options.bucket)?;
-    if client
-        .topology()
-        .buckets
-        .get(&options.bucket)
-        .is_some_and(|it| it.versioning() == Versioning::Enabled)
-    {
-        return Err(Failure::usage(format!(
-            "{} has versioning, so a lock would soon reach the limit of versions",
-            options.bucket
-        ))
-        .advise("Use another bucket for locks."));
-    }
+    let versioning = client.topology().buckets.get(&options.bucket).map(|it| it.versioning());
+    check_versioning(&options.bucket, versioning)?;
     let (system, unique) = (rustix::system::uname(), rand::random::<u64>());
     let holder = format!(
         "process {} on {} ({unique:016x})",
@@ -169,6 +159,15 @@ async fn take_lease(
             die_of(signal.as_raw())
         }
     }
+}
+
+fn check_versioning(bucket: &BucketName, versioning: Option<Versioning>) -> Outcome<()> {
+    if versioning != Some(Versioning::Enabled) {
+        return Ok(());
+    }
+    let message =
+        format!("{bucket} has versioning, so a lock would soon reach the limit of versions");
+    Err(Failure::usage(message).advise("Use another bucket for locks."))
 }
 
 /// Releases a lease that an unanswered write may have taken.
@@ -197,7 +196,8 @@ async fn acquire(
         let taken = lease.take().await;
         let is_over = options.no_wait || options.wait.is_some_and(|wait| begun.elapsed() >= wait);
         match taken {
-            Ok(None) => return Ok(()),
+            // The bucket may have got versioning during the wait.
+            Ok(None) => return check_versioning(&options.bucket, lease.versioning),
             Ok(Some(holder)) => {
                 let holder = bytes_text(&holder[..holder.len().min(200)]);
                 let held = format!("the lock {name} is held by {holder}");
@@ -208,6 +208,7 @@ async fn acquire(
                     output.remark(&format!("kv: waiting: {held}"));
                 }
             }
+            Err(error) if error.is_permanent() => return Err(not_taken(lease, client, &error)),
             Err(error) => match error.class() {
                 ErrorClass::Unknown if !is_over => {}
                 ErrorClass::Unavailable if !is_over && is_waiting => {}

@@ -10,6 +10,7 @@ use kvorum_protocol::{ContentHash, Part};
 use rustix::fs::OFlags;
 
 use crate::terminal::files::{Target, beside, is_forbidden, replace};
+use crate::terminal::signals::protect_overwrites;
 
 /// An incomplete download.
 pub(crate) struct Partial {
@@ -99,6 +100,7 @@ impl Partial {
     /// Moves the complete file to its target.
     pub(crate) fn end(mut self) -> io::Result<()> {
         let Some(path) = &self.path else { return Ok(()) };
+        protect_overwrites()?;
         let is_renamed = replace(&self.file, self.part.as_deref(), path)?;
         self.part.take().filter(|_| !is_renamed).map_or(Ok(()), fs::remove_file)
     }

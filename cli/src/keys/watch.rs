@@ -123,8 +123,8 @@ async fn follow(options: &WatchArguments, output: Output) -> Outcome<ExitCode> {
     save(&watch, &mut journal)?;
     let (mut signals, mut due) = (Signals::watch()?, Instant::now() + SAVE_EVERY);
     let (mut is_saved, mut failing_since) = (true, None::<Instant>);
-    let mut is_interrupted = false;
-    tokio::spawn(exit_if_blocked(Signals::watch()?));
+    let (mut is_interrupted, mut has_warned_of_silence) = (false, false);
+    tokio::spawn(exit_if_blocked(Signals::watch()?, output));
     let ended = loop {
         let next = async {
             if options.once { watch.catch_up().await } else { watch.next().await.map(Some) }
@@ -157,6 +157,11 @@ async fn follow(options: &WatchArguments, output: Output) -> Outcome<ExitCode> {
         }
         // Saving many keys takes at most a tenth of the time.
         due = began + SAVE_EVERY.max(began.elapsed() * 10);
+        let silent = watch.silent_owners();
+        if let Some(silent) = silent.as_ref().filter(|_| !has_warned_of_silence) {
+            output.warn(&explain::silent_owners(&silent.nodes, &client.topology()));
+        }
+        has_warned_of_silence = silent.is_some();
         failing_since = match (watch.error(), failing_since) {
             (Some(error), Some(since))
                 if options.once && since.elapsed() > options.connection.timeout =>
@@ -179,9 +184,14 @@ async fn follow(options: &WatchArguments, output: Output) -> Outcome<ExitCode> {
 }
 
 /// A print into a full pipe keeps the watch from noticing a signal. The saved state is then older, which only repeats events.
-async fn exit_if_blocked(mut signals: Signals) {
+async fn exit_if_blocked(mut signals: Signals, output: Output) {
     signals.first().await;
     sleep_until(Instant::now() + STOP_PATIENCE).await;
+    // Standard error may be the same full pipe.
+    std::thread::spawn(move || {
+        output.warn("the output is not being read, so the watch ends without saving its state.");
+    });
+    sleep_until(Instant::now() + Duration::from_millis(200)).await;
     std::process::exit(ExitCode::Unknown as i32);
 }
 

@@ -8,6 +8,7 @@ use rustix::io::Errno;
 use serde_json::{Map, Value, json};
 
 use crate::terminal::exit_code::ExitCode;
+use crate::terminal::files::PartlyOverwritten;
 
 /// Why a command did not succeed.
 #[derive(Debug, Clone, PartialEq)]
@@ -49,18 +50,33 @@ impl Failure {
     /// An I/O error on a file of this machine.
     pub(crate) fn file(doing: &str, path: &Path, error: &io::Error) -> Failure {
         let number = Errno::from_io_error(error);
-        Failure {
-            is_of_disk: matches!(
-                number,
-                Some(Errno::NOSPC | Errno::DQUOT | Errno::IO | Errno::MFILE | Errno::NFILE)
-            ),
-            ..Failure::usage(format!("cannot {doing} {}: {error}", path.display()))
+        let is_of_disk = matches!(
+            number,
+            Some(Errno::NOSPC | Errno::DQUOT | Errno::IO | Errno::MFILE | Errno::NFILE)
+        );
+        let code = if PartlyOverwritten::is(error) { ExitCode::Unknown } else { ExitCode::Usage };
+        let message = format!("cannot {doing} {}: {error}", path.display());
+        let failure = Failure { is_of_disk, ..Failure::new(code, message) };
+        if error.kind() == io::ErrorKind::PermissionDenied
+            && path.is_relative()
+            && let Ok(directory) = std::env::current_dir()
+            && !directory.exists()
+        {
+            let directory = directory.display();
+            return failure.advise(format!(
+                "This user may not enter a parent of the working directory {directory}. Work in another one."
+            ));
         }
+        failure
     }
 
-    /// Whether a disk of this machine is full or has failed, or no more files can be opened.
-    pub(crate) fn is_of_disk(&self) -> bool {
-        self.is_of_disk
+    /// The failure as the process reports it. A full or failing disk is no usage error, after which a service would not be restarted. Until
+    /// then it must not pass for an unavailable cluster, whose requests are repeated.
+    pub(crate) fn at_exit(self) -> Failure {
+        if self.is_of_disk && self.code == ExitCode::Usage {
+            return Failure { code: ExitCode::Unavailable, ..self };
+        }
+        self
     }
 
     /// Standard output is a closed pipe. Like a Unix filter, the process exits at once without a message.

@@ -231,9 +231,21 @@ pub(crate) fn replace(mut file: &File, from: Option<&Path>, path: &Path) -> io::
     reserve(&target, file.metadata()?.len())?;
     file.rewind()?;
     target.rewind()?;
-    let bytes = io::copy(&mut file, &mut target)?;
-    target.set_len(bytes)?;
-    target.sync_all().map(|()| false)
+    let overwritten = io::copy(&mut file, &mut target)
+        .and_then(|bytes| target.set_len(bytes))
+        .and_then(|()| target.sync_all());
+    overwritten.map(|()| false).map_err(|error| io::Error::other(PartlyOverwritten(error)))
+}
+
+/// The error of a [`replace`] that has failed after it began to overwrite the old file.
+#[derive(Debug, thiserror::Error)]
+#[error("{0}; it may be partly overwritten")]
+pub(crate) struct PartlyOverwritten(io::Error);
+
+impl PartlyOverwritten {
+    pub(crate) fn is(error: &io::Error) -> bool {
+        error.get_ref().is_some_and(|cause| cause.is::<PartlyOverwritten>())
+    }
 }
 
 /// Makes room for a file to grow to this length. If that fails, the file is unchanged.

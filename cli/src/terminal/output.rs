@@ -79,6 +79,11 @@ impl Output {
         Output { stderr_is_terminal, ..self }
     }
 
+    /// The output for a command that reads this input. A progress bar would erase what is typed at a terminal.
+    pub(crate) fn beside_input(self, input: &impl IsTerminal) -> Output {
+        Output { stderr_is_terminal: self.stderr_is_terminal && !input.is_terminal(), ..self }
+    }
+
     /// The style of standard output.
     pub(crate) fn style(&self) -> Style {
         self.stdout_style

@@ -3,7 +3,7 @@
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, Weak};
 use std::{fs, io};
 
 use futures_util::StreamExt;
@@ -90,39 +90,50 @@ pub(crate) fn die_of(signal: i32) -> ! {
     std::process::exit(128 + signal)
 }
 
-/// Locked while a file is overwritten in place. A [`RemovalOnSignal`] then ignores a signal, which would leave that file half written.
+/// Locked while a file is overwritten in place. After [`protect_overwrites`], a signal is then ignored, because it would leave that file
+/// half written.
 pub(crate) static OVERWRITING: Mutex<()> = Mutex::new(());
 
-/// Until this is dropped, SIGINT, SIGTERM and SIGHUP remove a temporary file before they end the process.
+/// From now on, SIGINT, SIGTERM and SIGHUP end the process only while it is not [`OVERWRITING`].
+pub(crate) fn protect_overwrites() -> io::Result<()> {
+    clean_up_on_signal(Weak::new())
+}
+
+/// Until this is dropped, SIGINT, SIGTERM and SIGHUP remove a temporary file before they end the process. It also
+/// [protects overwrites](protect_overwrites).
 pub(crate) struct RemovalOnSignal {
     _file: Arc<PathBuf>,
 }
 
 impl RemovalOnSignal {
-    /// A thread of its own waits for the signals, so that they also end a process that is blocked on its disk.
     pub(crate) fn of(file: &Path) -> io::Result<RemovalOnSignal> {
         let file = Arc::new(file.to_owned());
-        let to_remove = Arc::downgrade(&file);
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_io().build()?;
-        let mut arrivals = FuturesUnordered::new();
-        for kind in [SignalKind::interrupt(), SignalKind::terminate(), SignalKind::hangup()] {
-            if !is_ignored(kind) {
-                let _entered = runtime.enter();
-                let mut handler = signal(kind)?;
-                arrivals.push(async move { handler.recv().await.map(|()| kind) });
-            }
-        }
-        std::thread::spawn(move || {
-            while let Some(Some(kind)) = runtime.block_on(arrivals.next()) {
-                let Ok(_no_overwrite) = OVERWRITING.try_lock() else { continue };
-                if let Some(file) = to_remove.upgrade() {
-                    let _ = fs::remove_file(&*file);
-                }
-                die_of(kind.as_raw_value());
-            }
-        });
+        clean_up_on_signal(Arc::downgrade(&file))?;
         Ok(RemovalOnSignal { _file: file })
     }
+}
+
+/// A thread of its own waits for the signals, so that they also end a process that is blocked on its disk.
+fn clean_up_on_signal(to_remove: Weak<PathBuf>) -> io::Result<()> {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_io().build()?;
+    let mut arrivals = FuturesUnordered::new();
+    for kind in [SignalKind::interrupt(), SignalKind::terminate(), SignalKind::hangup()] {
+        if !is_ignored(kind) {
+            let _entered = runtime.enter();
+            let mut handler = signal(kind)?;
+            arrivals.push(async move { handler.recv().await.map(|()| kind) });
+        }
+    }
+    std::thread::spawn(move || {
+        while let Some(Some(kind)) = runtime.block_on(arrivals.next()) {
+            let Ok(_no_overwrite) = OVERWRITING.try_lock() else { continue };
+            if let Some(file) = to_remove.upgrade() {
+                let _ = fs::remove_file(&*file);
+            }
+            die_of(kind.as_raw_value());
+        }
+    });
+    Ok(())
 }
 
 /// Whether the process has inherited that a signal is ignored, as SIGHUP is under `nohup`.

@@ -13,7 +13,7 @@ use kvorum_protocol::message::{
     BatchGetState, DigestPage, GetState, KeyState, RecentKeys, RecentPage, StateOutcome,
 };
 use kvorum_protocol::watch::ChangeQueue;
-use kvorum_protocol::{Key, Request, RequestError, Response};
+use kvorum_protocol::{BucketName, Key, Request, RequestError, Response};
 use kvorum_ring::NodeId;
 use tokio::sync::Notify;
 use tokio::task::JoinSet;
@@ -21,7 +21,7 @@ use tokio::time::{Instant, sleep_until, timeout_at};
 
 use crate::bucket::{Reply, Settings, context};
 use crate::call::only;
-use crate::{Bucket, ErrorKind, OperationError, limits};
+use crate::{Bucket, ErrorKind, OperationError, Topology, limits};
 
 impl Bucket {
     /// A full page of the keys that begin with `prefix`, with their digests.
@@ -138,6 +138,7 @@ impl Bucket {
             prefix: prefix.into(),
             queue: Mutex::new(ChangeQueue::new(limits::CHANGED_KEYS)),
             errors: Mutex::default(),
+            silent_owners: Mutex::default(),
             is_supported: AtomicBool::new(false),
             polled: Notify::new(),
             began: Instant::now(),
@@ -161,6 +162,17 @@ pub struct Changes {
     _polling: JoinSet<()>,
 }
 
+/// Nodes that do not answer polls, and leave some keys with fewer than W owners that do. The nodes may be up, and out of reach only for this
+/// client. Changes of those keys may then be reported only when the nodes answer again.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct SilentOwners {
+    /// All nodes that have been silent for [`limits::POLL_SILENCE`].
+    pub nodes: Vec<NodeId>,
+    /// Since when too many have been silent, on the queue's clock.
+    pub since_ms: u64,
+}
+
 #[derive(Debug)]
 struct Shared {
     bucket: Bucket,
@@ -168,6 +180,7 @@ struct Shared {
     queue: Mutex<ChangeQueue>,
     /// For each member that has been polled, the error of its last poll.
     errors: Mutex<BTreeMap<NodeId, Option<OperationError>>>,
+    silent_owners: Mutex<Option<SilentOwners>>,
     /// A poll has succeeded.
     is_supported: AtomicBool,
     polled: Notify,
@@ -211,6 +224,11 @@ impl Changes {
         errors().max_by_key(|error| self.is_ended_by(error)).cloned()
     }
 
+    /// The nodes whose silence may hide changes, if there are any.
+    pub fn silent_owners(&self) -> Option<SilentOwners> {
+        lock(&self.shared.silent_owners).clone()
+    }
+
     /// Whether to give up after this error of a poll or a read.
     ///
     /// A node with a new disk reports the members that it has not met yet as old. So that error is permanent only until a poll succeeds.
@@ -232,6 +250,7 @@ impl Shared {
     /// A late answer counts for a later round, so a node that hangs blocks no other.
     async fn poll_members(self: Arc<Self>) {
         let (mut asked, mut polls) = (BTreeSet::new(), JoinSet::new());
+        let mut checked_silence = None;
         loop {
             let began = Instant::now();
             let members =
@@ -254,11 +273,29 @@ impl Shared {
                 lock(&self.errors).insert(node, error);
             }
             lock(&self.errors).retain(|node, _| members.contains(node));
+            self.update_silent_owners(&mut checked_silence);
             self.polled.notify_one();
             if !has_more {
                 sleep_until(began + limits::POLL_INTERVAL).await;
             }
         }
+    }
+
+    /// The check reads the whole layout, so it runs only if the silent nodes or the topology differ from those last `checked`.
+    fn update_silent_owners(&self, checked: &mut Option<(Vec<NodeId>, Arc<Topology>)>) {
+        let silence_ms = limits::POLL_SILENCE.as_millis() as u64;
+        let Some(silent_since_ms) = self.now_ms().checked_sub(silence_ms) else { return };
+        let nodes = Vec::from_iter(lock(&self.queue).unheard(silent_since_ms));
+        let topology = self.bucket.client.topology();
+        if checked.as_ref().is_some_and(|it| it.0 == nodes && Arc::ptr_eq(&it.1, &topology)) {
+            return;
+        }
+        let hides_changes =
+            !nodes.is_empty() && lacks_write_quorum(&topology, &self.bucket.name, &nodes);
+        let mut known = lock(&self.silent_owners);
+        let since_ms = known.as_ref().map_or(silent_since_ms, |it| it.since_ms);
+        *known = hides_changes.then(|| SilentOwners { nodes: nodes.clone(), since_ms });
+        *checked = Some((nodes, topology));
     }
 
     async fn poll(
@@ -279,6 +316,19 @@ impl Shared {
             client.ask_node(node, Request::RecentKeys(request), only!(Response::Recent)).await,
         )
     }
+}
+
+/// Whether a partition of the bucket has fewer than W owners besides the `silent` ones. A read after the last notice may then miss the write.
+fn lacks_write_quorum(topology: &Topology, bucket: &BucketName, silent: &[NodeId]) -> bool {
+    let Some(settings) = topology.buckets.get(&bucket.plain()) else { return false };
+    topology.layout.partitions().partitions().any(|partition| {
+        let Some(preference) = topology.layout.preference(settings.class, partition) else {
+            return false;
+        };
+        let n = preference.owners().len();
+        let w = settings.w.map_or(n / 2 + 1, |w| n.min(w.into()));
+        preference.owners().filter(|owner| !silent.contains(owner)).count() < w
+    })
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {

@@ -252,10 +252,14 @@ impl OperationError {
                     | RequestError::OldNode { .. }
             )
         };
+        let refuses_for_good = |cause: &ConnectError| match cause {
+            ConnectError::Refused(error) => is_final(error),
+            // Other faults may pass: a node's clock may be wrong, or it may not have a new CA yet.
+            ConnectError::OwnCertificate { fault } => *fault == CertificateFault::Revoked,
+            _ => false,
+        };
         match &self.kind {
-            ErrorKind::NoNode(causes) => causes
-                .iter()
-                .any(|(_, it)| matches!(it, ConnectError::Refused(error) if is_final(error))),
+            ErrorKind::NoNode(causes) => causes.iter().any(|(_, cause)| refuses_for_good(cause)),
             _ => self.class() == ErrorClass::Usage || self.refusal().is_some_and(is_final),
         }
     }

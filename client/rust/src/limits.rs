@@ -154,6 +154,9 @@ pub const NODES: usize = kvorum_ring::limits::MAX_MEMBERS;
 /// The interval between two polls of a node for its recently changed keys, and the pause of a watch after a failed request.
 pub const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
+/// A node that has not reported its changed keys for this long counts as silent.
+pub const POLL_SILENCE: Duration = Duration::from_secs(10);
+
 /// Changed keys that wait to be read. If there are more, a scan finds them later.
 pub const CHANGED_KEYS: usize = 250_000;
 

@@ -37,7 +37,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use kvorum_protocol::mergeable::Operation;
 use kvorum_protocol::message::{Get, MergedDone, Request, Response, Update, UpdateDone};
-use kvorum_protocol::{About, OperationId};
+use kvorum_protocol::{About, Context, OperationId};
 
 use crate::bucket::{Bucket, Settings, merged_done, settings};
 use crate::call::{Ready, Reply, only};
@@ -47,8 +47,8 @@ impl Bucket {
     /// Applies an operation to a counter, set, register or map. It has to fit the bucket's merge rule.
     pub fn update(&self, key: impl Into<Bytes>, change: Operation) -> UpdateRequest {
         let settings = Settings::new(&self.client);
-        let about = About::default();
-        UpdateRequest { bucket: self.clone(), key: key.into(), change, about, settings }
+        let (bucket, about) = (self.clone(), About::default());
+        UpdateRequest { bucket, key: key.into(), change, about, replaces: None, settings }
     }
 
     /// Reads a counter, set, register or map. Buckets with other merge rules are read by [`Bucket::get`].
@@ -70,10 +70,18 @@ pub struct UpdateRequest {
     key: Bytes,
     change: Operation,
     about: About,
+    replaces: Option<Context>,
     settings: Settings,
 }
 
 impl UpdateRequest {
+    /// Makes a [join](Operation::Join) or [restore](Operation::Restore) replace the value that was read with this context, instead of being
+    /// merged with it.
+    pub fn context(mut self, context: Context) -> Self {
+        self.replaces = Some(context);
+        self
+    }
+
     /// Sends the request.
     ///
     /// # Errors
@@ -86,8 +94,8 @@ impl UpdateRequest {
     pub(crate) fn ready(self) -> Result<Ready<UpdateDone>, OperationError> {
         let (bucket, options) = (self.bucket.name.clone(), self.settings.options.clone());
         let key = self.settings.key(&self.key)?;
-        let (change, about) = (self.change, self.about);
-        let update = Request::Update(Update { bucket, key, change, options, about });
+        let (change, about, replaces) = (self.change, self.about, self.replaces);
+        let update = Request::Update(Update { bucket, key, change, options, about, replaces });
         Ok(self.settings.write(&self.bucket, update, only!(Response::Update)))
     }
 }

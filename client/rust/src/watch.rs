@@ -23,7 +23,7 @@ use kvorum_protocol::{Context, Key};
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 
-use crate::changes::Changes;
+use crate::changes::{Changes, SilentOwners};
 use crate::{Bucket, OperationError, limits};
 
 /// The new state of a key.
@@ -114,6 +114,11 @@ impl Watch {
     /// The error that delays the watch at present, if any.
     pub fn error(&self) -> Option<OperationError> {
         self.changes.error().or_else(|| Some(self.error.clone()?.1))
+    }
+
+    /// The nodes whose silence delays the changes of some keys at present, if there are any.
+    pub fn silent_owners(&self) -> Option<SilentOwners> {
+        self.changes.silent_owners()
     }
 
     /// Handles the read of one key, or else waits for an answer.

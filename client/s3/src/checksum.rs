@@ -196,13 +196,16 @@ pub(crate) struct Verifier {
     has_trailer: bool,
 }
 
+fn announced_md5(headers: &HeaderMap) -> S3Result<Option<[u8; 16]>> {
+    let Some(text) = headers.get("content-md5") else { return Ok(None) };
+    let digest = BASE64.decode(text).ok().and_then(|it| it.try_into().ok());
+    require!(digest.is_some(), InvalidDigest, "Content-MD5 is not 16 bytes in base64.");
+    Ok(digest)
+}
+
 impl Verifier {
     /// `required` is the algorithm of a multipart upload or a copy. If none is named anywhere, it is CRC64NVME, as in S3.
     pub(crate) fn new(headers: &HeaderMap, required: Option<Algorithm>) -> S3Result<Verifier> {
-        let expected_md5 = headers.get("content-md5").map(|text| {
-            let digest = BASE64.decode(text).ok().and_then(|it| it.try_into().ok());
-            digest.ok_or_else(|| s3_error!(InvalidDigest, "Content-MD5 is not 16 bytes in base64."))
-        });
         let expected = Checksum::announced(headers)?;
         let trailer =
             header(headers, "x-amz-trailer").map(|it| it.rsplit('-').next().unwrap_or(it));
@@ -230,7 +233,7 @@ impl Verifier {
         let algorithm = named.pop().unwrap_or(Algorithm::Crc64Nvme);
         let md5 = Md5::new();
         let hasher = Hasher::new(algorithm);
-        let expected_md5 = expected_md5.transpose()?;
+        let expected_md5 = announced_md5(headers)?;
         Ok(Verifier {
             md5,
             hasher,
@@ -249,7 +252,8 @@ impl Verifier {
     pub(crate) fn finish(self, trailers: Option<HeaderMap>) -> S3Result<([u8; 16], Checksum)> {
         let md5 = self.md5.finalize();
         let checksum = Checksum { algorithm: self.algorithm, value: self.hasher.finish() };
-        let trailer = Checksum::announced(&trailers.unwrap_or_default())?;
+        let trailers = trailers.unwrap_or_default();
+        let (trailer, trailing_md5) = (Checksum::announced(&trailers)?, announced_md5(&trailers)?);
         // The SDK for Java announces a trailer even if it sends the checksum as a header.
         require!(
             trailer.is_some() || !self.has_trailer || self.expected.is_some(),
@@ -257,7 +261,7 @@ impl Verifier {
             "The announced trailer is missing."
         );
         require!(
-            self.expected_md5.is_none_or(|it| it == md5),
+            self.expected_md5.iter().chain(&trailing_md5).all(|it| *it == md5),
             BadDigest,
             "The body does not match Content-MD5."
         );

@@ -94,16 +94,17 @@ pub(crate) fn custom(
 /// Why a request's body has failed. The types of these errors are private to `s3s`.
 pub(crate) fn body_error(message: &str) -> S3Error {
     match message.rsplit(' ').next() {
-        Some("Sha256Mismatch") => custom(
-            StatusCode::BAD_REQUEST,
-            "XAmzContentSHA256Mismatch",
-            "The body does not match x-amz-content-sha256.",
-        ),
+        Some("Sha256Mismatch") => sha256_mismatch(),
         Some("SignatureMismatch") => {
             s3_error!(SignatureDoesNotMatch, "A chunk's signature is wrong.")
         }
         _ => s3_error!(IncompleteBody, "The body is cut off or malformed."),
     }
+}
+
+pub(crate) fn sha256_mismatch() -> S3Error {
+    let message = "The body does not match x-amz-content-sha256.";
+    custom(StatusCode::BAD_REQUEST, "XAmzContentSHA256Mismatch", message)
 }
 
 /// The header whose condition has failed. Clients tell from it that an object exists.

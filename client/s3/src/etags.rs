@@ -20,8 +20,9 @@ impl ETags {
             return Some(ETags::Any);
         }
         let entries = header.split(',').map(str::trim).filter(|entry| !entry.is_empty());
-        // `s3s` takes all between the first and the last quote for one ETag, which would match nothing.
-        let etag = |text: &str| text.parse().ok().filter(|it: &ETag| !it.value().contains('"'));
+        // `s3s` takes all between the first and the last quote for one ETag, which would match nothing. So would a star in a list.
+        let can_match = |etag: &ETag| !etag.value().contains('"') && etag.value() != "*";
+        let etag = |text: &str| text.parse().ok().filter(can_match);
         match entries.map(etag).collect::<Option<Vec<ETag>>>() {
             Some(listed) if !listed.is_empty() => Some(ETags::Listed(listed)),
             // Another server's ETag may contain a comma.

@@ -2,12 +2,13 @@
 //!
 //! `screen` checks headers and the query. `body` bounds a body's time, and `chunks` its memory. Then `signature` authenticates the request,
 //! `rewrite` puts it into a form that `s3s` reads correctly, and `s3s` routes it. POST forms carry their signature in the body, so `form`
-//! prepares them for a single pass. `response` completes the answer, which also gets a line in the access log.
-//! `spelling` changes the case of its header names for some clients.
+//! prepares them for a single pass, after `form_data` has parsed them. `response` completes the answer, which also gets a line in the
+//! access log. `spelling` changes the case of its header names for some clients.
 
 mod body;
 mod chunks;
 mod form;
+mod form_data;
 mod response;
 mod rewrite;
 mod screen;
@@ -91,6 +92,11 @@ impl Tracked {
 
 pub(crate) fn header<'a>(headers: &'a HeaderMap, name: &str) -> Option<&'a str> {
     str::from_utf8(headers.get(name)?.as_bytes()).ok()
+}
+
+/// How the chunks of an aws-chunked body are signed, such as `UNSIGNED-PAYLOAD-TRAILER`. `None` for any other body.
+pub(crate) fn chunk_signing(headers: &HeaderMap) -> Option<&str> {
+    header(headers, "x-amz-content-sha256")?.strip_prefix("STREAMING-")
 }
 
 /// The gateway as `s3s` calls it.
@@ -321,6 +327,7 @@ impl Router {
         }
         screen::check_request(&mut request)?;
         body::guard(&self.gateway, &mut request, tracked)?;
+        body::check_unmeasured(&mut request).await?;
         if request.method() == Method::POST {
             tracked.lock().url = self.url_of(&request);
         }

@@ -351,3 +351,75 @@ def test_a_gateway_without_a_terminal_outlives_sighup(site, bucket):
     gateway["process"].send_signal(signal.SIGHUP)
     until(lambda: "signal ignored" in (site.dir / "log").read_text())
     assert code(client(gateway["endpoint"], site.key).head_bucket, Bucket=bucket) is None
+
+
+def test_a_policy_in_wrapped_base64_is_refused_with_that_cause(s3, bucket):
+    form = s3.generate_presigned_post(bucket, "key")
+    wrapped = base64.encodebytes(base64.b64decode(form["fields"]["policy"]))
+    body, kind = encode_multipart_formdata(form["fields"] | {"policy": wrapped, "file": ("a", b"hello")})
+    with begin(form["url"], {"content-type": kind}, len(body), "POST") as connection:
+        connection.sendall(body)
+        (response := http.client.HTTPResponse(connection)).begin()
+        assert b"field policy has a line break" in response.read()
+
+
+def test_a_part_that_ends_after_its_upload_is_refused(site, s3, bucket, at):
+    upload = at | {"UploadId": s3.create_multipart_upload(**at)["UploadId"]}
+    etag = s3.upload_part(**upload, PartNumber=1, Body=b"first")["ETag"]
+    url = f"{s3.meta.endpoint_url}/{bucket}/key?partNumber=1&uploadId={upload['UploadId']}"
+    late = begin(url, signed(site, url, {}) | {"expect": "100-continue"}, 6)
+    assert b" 100 " in late.recv(1_000)
+    s3.complete_multipart_upload(**upload, MultipartUpload={"Parts": [{"PartNumber": 1, "ETag": etag}]})
+    assert end(late, b"second") == "NoSuchUpload"
+    assert s3.get_object(**at)["Body"].read() == b"first"
+
+
+def send_chunked(url, headers, chunks, method="PUT"):
+    """Sends a body without a length, and returns the error code or else the status."""
+    url = urlsplit(url)
+    head = {"host": url.netloc, "transfer-encoding": "chunked"} | headers
+    connection = socket.create_connection(("127.0.0.1", url.port), timeout=120)
+    lines = "".join(f"{name}: {value}\r\n" for name, value in head.items())
+    return end(connection, f"{method} {url.path}?{url.query} HTTP/1.1\r\n{lines}\r\n".encode() + chunks)
+
+
+def test_a_copy_or_delete_in_chunks_must_be_empty(s3, bucket, at):
+    s3.put_object(Bucket=bucket, Key="source", Body=b"source")
+    s3.put_object(**at, Body=b"old")
+    copy = s3.generate_presigned_url("copy_object", at | {"CopySource": f"{bucket}/source"})
+    source, delete = {"x-amz-copy-source": f"{bucket}/source"}, s3.generate_presigned_url("delete_object", at)
+    assert send_chunked(copy, source, b"3\r\nnew\r\n0\r\n\r\n") == "InvalidRequest"
+    assert send_chunked(delete, {}, b"3\r\nnew\r\n0\r\n\r\n", "DELETE") == "InvalidRequest"
+    assert s3.get_object(**at)["Body"].read() == b"old"
+    assert send_chunked(copy, source, b"0\r\n\r\n") == 200
+    assert send_chunked(delete, {}, b"0\r\n\r\n", "DELETE") == 204
+
+
+def test_no_checksum_is_ignored(site, s3, bucket, at):
+    s3.put_object(Bucket=bucket, Key="source")
+    wrong_md5 = base64.b64encode(hashlib.md5(b"other").digest()).decode()
+    put = s3.generate_presigned_url("put_object", at)
+    assert send_chunked(put, {}, b"3\r\nnew\r\n0\r\nx-amz-checksum-crc32: AAAAAA==\r\n\r\n") == "NotImplemented"
+    url = f"{s3.meta.endpoint_url}/{bucket}/key"
+    body = b"5\r\nhello\r\n%scontent-md5:%s\r\n\r\n" % (trailer(b"hello")[:-2], wrong_md5.encode())
+    assert end(begin(url, signed(site, url, HELLO, UNSIGNED_CHUNKS), len(body)), body) == "BadDigest"
+    copy = {"x-amz-copy-source": f"{bucket}/source", "content-md5": wrong_md5}
+    assert raw(site, s3, "PUT", f"/{bucket}/key", headers=copy).status == 501
+    assert code(s3.head_object, **at) == "404"
+
+
+def test_a_signed_body_that_was_lost_is_the_clients_fault(site, s3, bucket):
+    url = f"{s3.meta.endpoint_url}/{bucket}-new"
+    assert end(begin(url, signed(site, url, {}, hashlib.sha256(b"lost").hexdigest()), 0)) == "XAmzContentSHA256Mismatch"
+
+
+@pytest.mark.parametrize("query", ["start-after=a", "continuation-token=a", "list-type=2&marker=a"])
+def test_a_listing_refuses_the_position_of_the_other_version(site, s3, bucket, query):
+    assert raw(site, s3, "GET", f"/{bucket}?{query}").status == 400
+
+
+@pytest.mark.parametrize("star", ['"*", "*"', '"*",', 'W/"*"', '"abc", *'])
+def test_a_star_among_etags_does_not_let_a_put_overwrite(site, s3, bucket, at, star):
+    s3.put_object(**at, Body=b"old")
+    assert raw(site, s3, "PUT", f"/{bucket}/key", "new", {"if-none-match": star}).status == 400
+    assert s3.get_object(**at)["Body"].read() == b"old"

@@ -11,8 +11,8 @@ use kvorum_protocol::message::{
     TokenRevoke, TokenTerms, Update, Why,
 };
 use kvorum_protocol::{
-    About, AccessToken, BucketName, BucketSettings, Key, OperationId, Replaces, Request,
-    RequestError, RequestOptions, Rights, ShownToken, Tag, TokenId, VersionEdit,
+    AccessToken, BucketName, BucketSettings, Key, OperationId, Replaces, Request, RequestError,
+    RequestOptions, Rights, ShownToken, Tag, TokenId, VersionEdit,
 };
 use kvorum_ring::{ClassId, KeyHash, NodeId, PartitionId};
 
@@ -178,13 +178,7 @@ fn a_token_that_may_only_write_learns_no_value() {
     };
     let at_risk = Request::AtRisk(ListAtRisk { after: None, options: options.clone() });
     let change = Operation::Increment { by: 0 };
-    let update = Request::Update(Update {
-        bucket: bucket("shop"),
-        key: key.clone(),
-        change,
-        about: About::default(),
-        options: options.clone(),
-    });
+    let update = Request::Update(Update::new(bucket("shop"), key.clone(), change, options.clone()));
     for (grant, reads, reads_all) in
         [("*:write", false, false), ("shop:read,write", true, false), ("*:read,write", true, true)]
     {

@@ -3,10 +3,11 @@
 use std::sync::Arc;
 
 use kvorum_node::engine::{EngineOptions, Input};
-use kvorum_protocol::message::{List, MergeRule, Request, RequestOptions, Response};
-use kvorum_protocol::{Key, Replaces};
+use kvorum_node::peer_message::PeerMessage;
+use kvorum_protocol::message::{List, MergeRule, Request, RequestError, RequestOptions, Response};
+use kvorum_protocol::{Key, OperationId, Replaces};
 
-use crate::cluster::{Cluster, Settings, bucket, key, node_id, put_done, values, view_of};
+use crate::cluster::{Cluster, Settings, bucket, error, key, node_id, put_done, values, view_of};
 
 const HOUR_MS: i64 = 3_600_000;
 const WRONG_MS: [i64; 4] = [HOUR_MS, -HOUR_MS, 24 * HOUR_MS, -24 * HOUR_MS];
@@ -183,4 +184,64 @@ fn the_node_whose_clock_is_wrong_is_named_by_all_until_it_is_set_right() {
         cluster.pass_ms(ASK_EVERY_MS);
         assert_eq!(told(&cluster), [[0; 4]; 4]);
     }
+}
+
+/// Restarts the first coordinator of a key with a wrong clock, and returns that node. No peer has told it the time yet.
+fn restart_coordinator(cluster: &mut Cluster, key: &Key, wrong_ms: i64) -> usize {
+    let node = cluster.owners(key)[0];
+    cluster.kill(node);
+    cluster.nodes[node].ahead_ms = wrong_ms;
+    cluster.restart(node);
+    settle_without_clocks(cluster);
+    node
+}
+
+/// Like `settle`, but the answers to clock polls are lost.
+fn settle_without_clocks(cluster: &mut Cluster) {
+    loop {
+        cluster.sync_all();
+        cluster.in_flight.retain(|flight| !matches!(flight.message, PeerMessage::Clock { .. }));
+        if cluster.in_flight.is_empty() {
+            return;
+        }
+        cluster.deliver(0);
+    }
+}
+
+const LEASE_MS: u64 = 15_000;
+
+/// Tries to take a lease through a node, and returns the answer.
+fn take_lease(cluster: &mut Cluster, node: usize, holder: &str) -> Response {
+    cluster.wait_ms(1);
+    let mut take = cluster.put_request(&key("lock"), holder, Replaces::Nothing);
+    take.options.operation = OperationId(u128::from(cluster.now.wall_ms * 1_000));
+    take.ttl_ms = Some(LEASE_MS);
+    let request_id = cluster.ask(node, Request::Put(take));
+    settle_without_clocks(cluster);
+    cluster.reply(request_id).cloned().expect("an answer")
+}
+
+#[test]
+fn a_node_that_starts_with_a_fast_clock_does_not_end_a_lease() {
+    let mut cluster = cluster_of(3, MergeRule::Consensus);
+    put_done(take_lease(&mut cluster, 0, "holder"));
+    let node = restart_coordinator(&mut cluster, &key("lock"), HOUR_MS);
+    // A put without a TTL is decided by the node itself.
+    let mut put = cluster.put_request(&key("lock"), "another", Replaces::Nothing);
+    put.options.operation = OperationId(u128::from(cluster.now.wall_ms * 1_000 + 1));
+    let request_id = cluster.ask(node, Request::Put(put));
+    settle_without_clocks(&mut cluster);
+    let refusal = error(cluster.reply(request_id).cloned().expect("an answer"));
+    assert!(matches!(refusal, RequestError::ConditionFailed { .. }), "{refusal:?}");
+    cluster.pass_ms(ASK_EVERY_MS);
+    assert_eq!(values(&cluster.get(node, &key("lock"))), ["holder"]);
+}
+
+#[test]
+fn a_node_that_starts_with_a_slow_clock_does_not_shorten_a_lease() {
+    let mut cluster = cluster_of(3, MergeRule::Consensus);
+    let node = restart_coordinator(&mut cluster, &key("lock"), -30_000);
+    put_done(take_lease(&mut cluster, node, "holder"));
+    cluster.pass_ms(LEASE_MS - 3_000);
+    assert_eq!(values(&cluster.get(node, &key("lock"))), ["holder"]);
 }

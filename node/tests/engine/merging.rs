@@ -2,12 +2,12 @@
 
 use bytes::Bytes;
 use kvorum_node::engine::Now;
-use kvorum_protocol::Replaces;
 use kvorum_protocol::mergeable::{FieldChange, Joined, JoinedField, Operation};
 use kvorum_protocol::message::{
     ArgumentKind, BatchPut, GetOutcome, List, MergeRule, MergedDone, OwnerCause, OwnerFailure,
     PutItem, PutOutcome, Request, RequestError, RequestOptions, Response, Update, UpdateDone,
 };
+use kvorum_protocol::{Context, Replaces};
 
 use crate::cluster::{Cluster, Settings, bucket, error, get_done, key, node_id, put_done, values};
 
@@ -524,4 +524,73 @@ fn fallbacks_alone_are_no_majority_and_stamp_nothing() {
     assert_eq!(cluster.state_hash(), before);
     cluster.restart(owners[2]);
     put_done(stamped_by(&mut cluster, fallbacks[0]));
+}
+
+/// The stored form of the key's value, and the context of that read.
+fn exported(cluster: &mut Cluster) -> (Bytes, Option<Context>) {
+    let mut get = cluster.get_request(&key("k"));
+    get.options.r = Some(3);
+    match cluster.call(0, Request::GetStored(get)) {
+        Response::Stored(done) => (done.values[0].value.clone(), done.context),
+        other => panic!("not a stored value: {other:?}"),
+    }
+}
+
+/// Imports an older value over the current one.
+fn roll_back(cluster: &mut Cluster, node: usize, change: Operation, replaces: Option<Context>) {
+    let import = Update { replaces, ..update_request(cluster, change) };
+    update_done(cluster.call(node, Request::Update(import)));
+}
+
+#[test]
+fn a_join_with_a_context_replaces_the_state_and_a_stale_owner_does_not_bring_it_back() {
+    let (mut cluster, owners) = cluster_of(MergeRule::Counter);
+    update(&mut cluster, owners[0], increment(5));
+    let (state, _) = exported(&mut cluster);
+    update(&mut cluster, owners[0], increment(100));
+    let (_, context) = exported(&mut cluster);
+    cluster.kill(owners[2]);
+    roll_back(&mut cluster, owners[1], Operation::Join { state: state.clone() }, context);
+    cluster.restart(owners[2]);
+    assert_eq!(exported(&mut cluster).0, state);
+    update(&mut cluster, owners[0], increment(1));
+    assert_eq!(merged(&mut cluster, owners[2]).value, counter(6));
+}
+
+#[test]
+fn a_join_with_a_context_keeps_a_change_that_its_read_has_not_seen() {
+    let (mut cluster, owners) = cluster_of(MergeRule::Set);
+    update(&mut cluster, owners[0], add("old"));
+    let (state, context) = exported(&mut cluster);
+    update(&mut cluster, owners[0], add("new"));
+    roll_back(&mut cluster, owners[0], Operation::Join { state }, context);
+    let elements = vec![Bytes::from("new"), Bytes::from("old")];
+    assert_eq!(merged(&mut cluster, owners[0]).value, Some(Joined::Set { elements }));
+}
+
+#[test]
+fn a_restore_with_a_context_replaces_a_later_value() {
+    let (mut cluster, owners) = cluster_of(MergeRule::LossyLww);
+    cluster.put(owners[0], &key("k"), "old", Replaces::Latest);
+    let (stamped, _) = exported(&mut cluster);
+    cluster.put(owners[0], &key("k"), "new", Replaces::Latest);
+    let (_, context) = exported(&mut cluster);
+    let restore = Operation::Restore { stamped, expires_at_ms: None };
+    roll_back(&mut cluster, owners[1], restore.clone(), None);
+    assert_eq!(values(&cluster.get(owners[2], &key("k"))), ["new"], "without a context");
+    let (_, later_context) = exported(&mut cluster);
+    roll_back(&mut cluster, owners[1], restore.clone(), context);
+    assert_eq!(values(&cluster.get(owners[2], &key("k"))), ["new"], "with an outdated context");
+    roll_back(&mut cluster, owners[1], restore, later_context);
+    assert_eq!(values(&cluster.get(owners[2], &key("k"))), ["old"]);
+}
+
+#[test]
+fn only_an_import_takes_a_context() {
+    let (mut cluster, owners) = cluster_of(MergeRule::Counter);
+    update(&mut cluster, owners[0], increment(5));
+    let (_, replaces) = exported(&mut cluster);
+    let refused = Update { replaces, ..update_request(&mut cluster, increment(1)) };
+    let refusal = error(cluster.call(owners[0], Request::Update(refused)));
+    assert_eq!(refusal, RequestError::InvalidArgument { argument: ArgumentKind::Rule });
 }

@@ -1,6 +1,6 @@
 //! Explains the records of a `consensus` bucket. Their ballots tell which is newest, not their vector clocks.
 
-use super::{Behind, Lack, Mending, Merged, Reason, Reports, holds, record, shown};
+use super::{Behind, Lack, Mending, Merged, Reason, Reports, holds, record, written_versions};
 use crate::message::why::{KeptCopy, KeptRecord, Testimony};
 use crate::version::{Actor, Clock, Dot};
 
@@ -11,7 +11,7 @@ impl Reports<'_> {
         let ranked =
             records.filter_map(|(node, record)| Some((record.ballots.as_ref()?, node, record)));
         let (ballots, source, newest) = ranked.max_by_key(|(it, ..)| (it.accepted, it.count))?;
-        let value = shown(&newest.versions).next().map(|version| version.dot);
+        let value = written_versions(&newest.versions).next().map(|version| version.dot);
         let change = Dot::new(Actor(ballots.accepted.actor), ballots.count.max(1));
         let dot = value.unwrap_or(change);
         // The digest also covers tags, and the versions that a report omits.
@@ -60,13 +60,15 @@ impl Reports<'_> {
 
 /// The versions that an owner lacks, marked as live, and those whose removal it has missed, sorted by revision.
 fn missed(owned: Option<&KeptRecord>, newest: &KeptRecord) -> Vec<(Dot, bool)> {
-    let lacked = shown(&newest.versions).filter(|it| !owned.is_some_and(|own| holds(own, it.dot)));
+    let lacked = written_versions(&newest.versions)
+        .filter(|it| !owned.is_some_and(|own| holds(own, it.dot)));
     let mut missed = Vec::from_iter(lacked.map(|version| (version.dot, true)));
-    let has_one = |record: &KeptRecord| shown(&record.versions).count() == 1;
+    let has_one = |record: &KeptRecord| written_versions(&record.versions).count() == 1;
     // A value that a put has replaced is not worth naming.
     let is_overwrite = has_one(newest) && owned.is_some_and(has_one);
     if let Some(owned) = owned.filter(|_| !is_overwrite) {
-        let removed = shown(&owned.versions).filter(|version| !holds(newest, version.dot));
+        let removed =
+            written_versions(&owned.versions).filter(|version| !holds(newest, version.dot));
         missed.extend(removed.map(|version| (version.dot, false)));
     }
     missed.sort_by_key(|(dot, _)| dot.counter);
@@ -77,7 +79,8 @@ fn missed(owned: Option<&KeptRecord>, newest: &KeptRecord) -> Vec<(Dot, bool)> {
 /// a key without visible versions is known to read alike.
 fn may_read_differently(owned: Option<&KeptRecord>, newest: &KeptRecord) -> bool {
     let has_visible = |record: &KeptRecord| {
-        shown(&record.versions).next().is_some() || record.live as usize > record.versions.len()
+        written_versions(&record.versions).next().is_some()
+            || record.live as usize > record.versions.len()
     };
     has_visible(newest) || owned.is_some_and(has_visible)
 }

@@ -199,6 +199,8 @@ crate::wire_struct! {
         pub options: RequestOptions,
         /// The metadata of an imported value, for a join or restore.
         pub about: About = About::default(),
+        /// For a join or restore: it replaces the versions that were read with this context, instead of being merged with them.
+        pub replaces: Option<Context> = None,
     }
 }
 
@@ -293,7 +295,7 @@ impl BatchPut {
 impl Update {
     /// An operation on a key.
     pub fn new(bucket: BucketName, key: Key, change: Operation, options: RequestOptions) -> Update {
-        Update { bucket, key, change, options, about: About::default() }
+        Update { bucket, key, change, options, about: About::default(), replaces: None }
     }
 }
 
@@ -475,6 +477,9 @@ impl Request {
                 replaces: Replaces::OldVersion { .. }, ..
             }) => {
                 return Features::OLD_VERSIONS;
+            }
+            Request::Update(Update { replaces: Some(_), .. }) => {
+                return Features::STATE_REPLACEMENT;
             }
             Request::BeginUpload(_) | Request::Uploads(_) => return Features::LARGE_VALUES,
             Request::LocalList { .. }

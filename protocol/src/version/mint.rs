@@ -170,7 +170,8 @@ pub enum Change {
     /// Stores a value of a `lossy-lww` bucket, stamped when it is minted. Always replaces the latest. See
     /// [`stamped`](crate::mergeable::stamped).
     Stamped(Box<Stamping>),
-    /// Applies a CRDT operation to the join of the live versions. Always replaces the latest. See [`mergeable`](crate::mergeable).
+    /// Applies a CRDT operation to the join of the live versions, and replaces them. See [`mergeable`](crate::mergeable). An
+    /// [import](Operation::is_import) with a context replaces only the versions that it covers, and takes nothing from them.
     Operation(Box<Operation>),
     /// Deletes the replaced versions.
     Delete,
@@ -193,7 +194,11 @@ pub enum Change {
 impl Change {
     /// Whether the change always replaces the coordinator's live versions, because its value or timestamp is derived from them.
     pub fn replaces_latest(&self) -> bool {
-        matches!(self, Change::Operation(_) | Change::Stamped(_))
+        match self {
+            Change::Operation(operation) => !operation.is_import(),
+            Change::Stamped(_) => true,
+            _ => false,
+        }
     }
 
     /// The dot of a finish or abort, which is the same on every node. An abort reuses the dot that opened the upload.
@@ -294,6 +299,11 @@ impl VersionSet {
                 (replaces, Content::of_bytes(bytes, expires_at_ms, about))
             }
             Change::Stamped(stamping) => (Replaces::Latest, self.stamped(*stamping, about)),
+            Change::Operation(applied)
+                if applied.is_import() && matches!(replaces, Replaces::Context { .. }) =>
+            {
+                (replaces, VersionSet::empty().operated(*applied, dot, operation, about)?)
+            }
             Change::Operation(applied) => {
                 (Replaces::Latest, self.operated(*applied, dot, operation, about)?)
             }

@@ -364,6 +364,10 @@ pub(crate) fn requests() -> Vec<Request> {
         consensus::requests().into_iter().chain(versions::requests()).chain(watch::requests());
     requests.extend(of_uploads().into_iter().chain(change::requests()).chain(later));
     requests.push(Request::LocalList { list: CatalogList::Buckets });
+    let stamped = stamped().encode();
+    let restore = Operation::Restore { stamped, expires_at_ms: Some(1_900_000_000_000) };
+    let Request::Update(restore) = update(restore) else { unreachable!("it is an update") };
+    requests.push(Request::Update(Update { replaces: Some(context()), ..restore }));
     requests
 }
 

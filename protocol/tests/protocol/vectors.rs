@@ -93,6 +93,7 @@ const REQUESTS: &[&str] = &[
     "recent-keys-request",
     "put-version-request",
     "local-list-request",
+    "update-replace-request",
 ];
 
 /// The files of `samples::responses`, in order: an error of each code first.
@@ -201,10 +202,10 @@ const APPENDED: &[(&str, u32)] = &[
     ("in-session-request", 2),
     ("batch-put-request", 2),
     ("batch-get-request", 2),
-    ("update-request", 2),
-    ("update-map-request", 2),
-    ("update-join-request", 2),
-    ("update-restore-request", 2),
+    ("update-request", 3),
+    ("update-map-request", 3),
+    ("update-join-request", 3),
+    ("update-restore-request", 3),
     ("merged-response", 2),
     ("batch-merged-response", 2),
     ("finish-upload-request", 2),

@@ -67,7 +67,8 @@ impl Location {
         let name = self.repository.display().to_string();
         match self.url() {
             None => {
-                if let Err(error) = fs::read_dir(path) {
+                // The library needs the absolute path.
+                if let Err(error) = fs::canonicalize(path).and_then(fs::read_dir) {
                     directory::check_is_local(path, REMOTE_ADVICE)?;
                     return Err(Failure::file("open", path, &error));
                 }

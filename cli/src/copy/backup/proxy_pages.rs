@@ -26,6 +26,12 @@ struct ProxyPage;
 #[error("the answer is not a metadata service's. Check AWS_METADATA_ENDPOINT")]
 struct UnexpectedMetadata;
 
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "a listing does not advance: the store, or a proxy that caches, returns the same page again"
+)]
+struct RepeatedPage;
+
 /// Makes the library's usual HTTP clients, with this check.
 #[derive(Debug)]
 pub(super) struct CheckingConnector;
@@ -44,6 +50,7 @@ struct CheckingClient(HttpClient);
 impl HttpService for CheckingClient {
     async fn call(&self, request: HttpRequest) -> Result<HttpResponse, HttpError> {
         let is_listing = request.uri().query().is_some_and(|query| query.contains("list-type="));
+        let token = continuation_token(request.uri());
         // A request for credentials is not signed.
         let is_read =
             request.method() == Method::GET && request.headers().contains_key("x-amz-date");
@@ -83,10 +90,21 @@ impl HttpService for CheckingClient {
         if is_page {
             return Err(HttpError::new(HttpErrorKind::Decode, ProxyPage));
         }
+        if let Some(token) = token
+            && String::from_utf8_lossy(&body).contains(&format!("<NextContinuationToken>{token}<"))
+        {
+            return Err(HttpError::new(HttpErrorKind::Decode, RepeatedPage));
+        }
         // A proxy may send a file in chunks, but the library needs its length.
         parts.headers.insert(CONTENT_LENGTH, body.len().into());
         Ok(HttpResponse::from_parts(parts, body.into()))
     }
+}
+
+fn continuation_token(uri: &hyper::Uri) -> Option<String> {
+    let url = reqwest::Url::parse(&uri.to_string()).ok()?;
+    let (_, token) = url.query_pairs().find(|(name, _)| name == "continuation-token")?;
+    Some(token.into_owned())
 }
 
 /// The library drops the status of an error whose page is not UTF-8.

@@ -85,6 +85,7 @@ pub(super) async fn open(name: &str, (bucket, path): (&str, &str)) -> Outcome<Re
     check_timeouts()?;
     check_encryption()?;
     let given = check_urls(name, bucket)?;
+    check_proxies(&given)?;
     // After a virtual host, the library makes a last slash part of every file's name, and listings then miss the files.
     let endpoint = given.trim_end_matches('/');
     let repository = open_at(endpoint, name, (bucket, path)).await?;
@@ -113,6 +114,11 @@ fn check_are_text() -> Outcome<()> {
 /// The library ignores a key unless its kind of encryption is set too, and would store the backup without that key.
 fn check_encryption() -> Outcome<()> {
     let kind = variable("AWS_SERVER_SIDE_ENCRYPTION").unwrap_or_default();
+    // The library's own message names a value that it refuses.
+    if !["", "AES256", "aws:kms", "aws:kms:dsse", "sse-c"].contains(&&*kind) {
+        return Err(Failure::usage(format!("AWS_SERVER_SIDE_ENCRYPTION cannot be {kind:?}"))
+            .advise("Use AES256, aws:kms, aws:kms:dsse or sse-c."));
+    }
     let kinds = [("AWS_SSE_KMS_KEY_ID", "aws:kms"), ("AWS_SSE_CUSTOMER_KEY_BASE64", "sse-c")];
     for (key, needed) in kinds {
         if is_set(&key) && !kind.starts_with(needed) {
@@ -159,6 +165,10 @@ fn is_endless(time: &str) -> bool {
     ends.any(|end| is_too_long(&time[..end])) || is_too_long(time)
 }
 
+fn is_plain_http(endpoint: &str) -> bool {
+    endpoint.to_ascii_lowercase().starts_with("http://")
+}
+
 fn is_virtual_host(endpoint: &str, bucket: &str) -> bool {
     endpoint.contains(&format!("://{bucket}."))
 }
@@ -169,16 +179,17 @@ async fn open_at(endpoint: &str, name: &str, (bucket, path): (&str, &str)) -> Ou
     let forbids_http = variable("AWS_ALLOW_HTTP").is_some_and(|it| {
         !["1", "true", "on", "yes", "y"].contains(&&*it.trim().to_ascii_lowercase())
     });
-    if forbids_http && endpoint.to_ascii_lowercase().starts_with("http://") {
+    if forbids_http && is_plain_http(endpoint) {
         return Err(Failure::usage(
             "the store's address has no TLS, and AWS_ALLOW_HTTP is not true",
         )
         .advise("Give an address that begins with https://, or unset that variable."));
     }
-    // Plain HTTP is used only if the endpoint's URL says so. Some stores lack DeleteObjects, which would not save a request here.
+    // Plain HTTP is used only if the endpoint's URL says so, and never after a redirect from HTTPS.
+    // Some stores lack DeleteObjects, which would not save a request here.
     let mut builder = builder_from_variables()
         .with_bucket_name(bucket)
-        .with_allow_http(true)
+        .with_allow_http(is_plain_http(endpoint))
         .with_http_connector(CheckingConnector)
         .with_disable_bulk_delete(true);
     if ENDPOINTS.iter().any(|it| variable(it).is_some()) {
@@ -200,7 +211,7 @@ async fn open_at(endpoint: &str, name: &str, (bucket, path): (&str, &str)) -> Ou
         }
     }
     // The library cannot be set up on a machine without root certificates, which plain HTTP does not need.
-    if endpoint.starts_with("http:") && builder.clone().build().is_err() {
+    if is_plain_http(endpoint) && builder.clone().build().is_err() {
         builder = builder
             .with_config(AmazonS3ConfigKey::Client(ClientConfigKey::NoSystemCertificates), "true");
     }
@@ -257,6 +268,27 @@ pub(super) fn credentials_advice() -> String {
         return format!("{advice} AWS_ENDPOINT_URL_STS must be an HTTPS address, if it is set.");
     }
     advice
+}
+
+/// The library would ignore a proxy whose address it cannot read, and connect to the store directly.
+fn check_proxies(endpoint: &str) -> Outcome<()> {
+    const SCHEMES: [&str; 6] = ["http", "https", "socks4", "socks4a", "socks5", "socks5h"];
+    let of_scheme = match is_plain_http(endpoint) {
+        true => ["HTTP_PROXY", "http_proxy"],
+        false => ["HTTPS_PROXY", "https_proxy"],
+    };
+    let by_precedence = ["AWS_PROXY_URL", of_scheme[0], of_scheme[1], "ALL_PROXY", "all_proxy"];
+    let Some(name) = by_precedence.into_iter().find(is_set) else { return Ok(()) };
+    let url = variable(name).and_then(|it| it.parse::<hyper::Uri>().ok());
+    let is_usable = url.is_some_and(|url| {
+        url.authority().is_some() && url.scheme_str().is_none_or(|it| SCHEMES.contains(&it))
+    });
+    if is_usable || excludes_all_proxies() {
+        return Ok(());
+    }
+    // The value may contain a password.
+    Err(Failure::usage(format!("{name} is not the address of a proxy"))
+        .advise("Write it like http://proxy.example.com:3128, without a line end, or unset it."))
 }
 
 fn excludes_all_proxies() -> bool {

@@ -3,6 +3,7 @@
 //! The format is detected from the first bytes, not from the file name, so this also works on standard input.
 
 use std::collections::VecDeque;
+use std::fs::File;
 use std::io::{self, BufRead, BufReader, Cursor, Read};
 
 /// A stream of bytes.
@@ -24,8 +25,45 @@ pub(crate) struct Text {
 /// # Errors
 /// The file cannot be read, or is not text.
 pub(crate) fn text(file: impl Read + Send + 'static) -> io::Result<Text> {
+    let file = Fused { file, has_ended: false };
     let Text { input, is_compressed } = decompressed(Box::new(BufReader::new(file)))?;
     Ok(Text { input: as_utf8(input)?, is_compressed })
+}
+
+/// A file that fails once its length has changed. A row that was cut off after its check would otherwise be imported.
+pub(crate) struct InputFile {
+    pub(crate) file: File,
+    /// `None` for a pipe or a device.
+    pub(crate) length: Option<u64>,
+}
+
+impl Read for InputFile {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        let bytes = self.file.read(buffer)?;
+        if let Some(length) = self.length
+            && self.file.metadata()?.len() != length
+        {
+            return Err(io::Error::other("the file has changed during the import"));
+        }
+        Ok(bytes)
+    }
+}
+
+/// A file that is not read again after its end. A terminal would wait for another Ctrl-D.
+struct Fused<R> {
+    file: R,
+    has_ended: bool,
+}
+
+impl<R: Read> Read for Fused<R> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        if self.has_ended || buffer.is_empty() {
+            return Ok(0);
+        }
+        let bytes = self.file.read(buffer)?;
+        self.has_ended = bytes == 0;
+        Ok(bytes)
+    }
 }
 
 fn as_utf8(input: Input) -> io::Result<Input> {
@@ -137,7 +175,7 @@ impl Read for Utf16 {
 mod tests {
     use std::io::{self, Cursor};
 
-    use super::text;
+    use super::{InputFile, text};
     use crate::terminal::encoding::from_base64;
 
     const TABLE: &str = "key,value\na,1\n";
@@ -186,6 +224,29 @@ mod tests {
             assert!(read(&file[..file.len() - 1]).expect_err("cut").contains("UTF-16"));
             assert!(read(&file[2..]).expect_err("no mark").contains("without a byte order mark"));
         }
+    }
+
+    #[test]
+    fn a_terminal_is_not_read_after_its_first_end() {
+        struct Terminal(Vec<&'static [u8]>);
+        impl io::Read for Terminal {
+            fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+                self.0.remove(0).read(buffer)
+            }
+        }
+        let typed = text(Terminal(vec![b"k,v\n", b"", b"typed for the shell\n", b""]));
+        assert_eq!(io::read_to_string(typed.expect("text").input).expect("read"), "k,v\n");
+    }
+
+    #[test]
+    fn a_file_that_is_cut_off_meanwhile_does_not_seem_to_end() {
+        let saved = tempfile::NamedTempFile::new().expect("a temporary file");
+        let rows = TABLE.repeat(10_000);
+        std::fs::write(&saved, &rows).expect("written");
+        let (file, length) = (saved.reopen().expect("opened"), Some(rows.len() as u64));
+        let text = text(InputFile { file, length }).expect("text");
+        saved.as_file().set_len(20_000).expect("cut off");
+        assert!(io::read_to_string(text.input).is_err_and(|it| it.to_string().contains("changed")));
     }
 
     #[test]

@@ -244,7 +244,9 @@ impl<R: BufRead> Table<R> {
             );
         }
         let text = str::from_utf8(row).map_err(|_| NOT_UTF8)?;
-        if text.trim_start_matches('\u{feff}') == self.header.text {
+        // In files that were joined, each begins with its byte order mark.
+        let text = text.trim_start_matches('\u{feff}');
+        if text == self.header.text {
             return Err("the row repeats the header. Remove it".to_owned());
         }
         let columns = self.header.names.len();
@@ -319,6 +321,8 @@ mod tests {
         let crlf = "Value ;KEY\r\n1;a\r\n;b\r\n;\r\n";
         assert_eq!(read(crlf.as_bytes()), ["2 shop a=1", "3 shop b="]);
         assert_eq!(read(b"sep=;\r\nkey;value\r\na;1,5\r\n"), ["3 shop a=1,5"]);
+        let joined = "key,value\na,1\n\u{feff}b,2\n";
+        assert_eq!(read(joined.as_bytes()), ["2 shop a=1", "3 shop b=2"]);
         let titled = read(b"Prices of 5\" disks\n# 2024\n\nkey,value\na,1\n");
         assert_eq!(
             titled,

@@ -242,15 +242,27 @@ impl BucketMirror {
                     Ok(()) => scan_due = Instant::now() + SCAN_EVERY,
                     Err(failure) => return failure,
                 },
-                () = self.changes.polled() => if let Some(error) = self.changes.error() {
-                    let failure = explain::read("poll the source", &error, &self.source.client.topology());
-                    if self.changes.is_ended_by(&error) && failure.code() != ExitCode::NotFound {
-                        return failure;
-                    }
-                    self.status.note_failure(failure);
+                () = self.changes.polled() => if let Err(failure) = self.check_polls() {
+                    return failure;
                 },
             }
         }
+    }
+
+    /// Reports why changes may not arrive. Fails if the source refuses the mirror for good.
+    fn check_polls(&self) -> Outcome<()> {
+        let topology = self.source.client.topology();
+        if let Some(error) = self.changes.error() {
+            let failure = explain::read("poll the source", &error, &topology);
+            if self.changes.is_ended_by(&error) && failure.code() != ExitCode::NotFound {
+                return Err(failure);
+            }
+            self.status.note_failure(failure);
+        } else if let Some(silent) = self.changes.silent_owners() {
+            let warning = explain::silent_owners(&silent.nodes, &topology);
+            self.status.note_delay(&format!("in the source: {warning}"));
+        }
+        Ok(())
     }
 
     /// The source's nodes that have never answered a poll.
@@ -359,7 +371,7 @@ impl BucketMirror {
                 Ok(Step::Keep(lost)) => self.finish(&key, Some(lost)),
                 Ok(Step::LeaveToScan) => {
                     // The running scan may have passed the key before its deletion.
-                    self.changes.queue().request_scan();
+                    self.repeat_scan();
                     self.changes.queue().finish(&key, true);
                 }
                 Ok(Step::Wait) => copied.large.push(key),

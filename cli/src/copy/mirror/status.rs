@@ -91,6 +91,17 @@ struct Losses {
     is_stopped: bool,
 }
 
+impl Progress {
+    /// Returns true at most once in [`WARN_EVERY`].
+    fn take_turn_to_warn(&mut self) -> bool {
+        let is_due = self.warned_at.is_none_or(|at| at.elapsed() >= WARN_EVERY);
+        if is_due {
+            self.warned_at = Some(Instant::now());
+        }
+        is_due
+    }
+}
+
 impl Status {
     pub(super) fn new(output: Output) -> Status {
         let progress = Progress {
@@ -182,8 +193,7 @@ impl Status {
         let mut progress = self.progress();
         let now = Instant::now();
         progress.counts.errors += 1;
-        if progress.warned_at.is_none_or(|at| now >= at + WARN_EVERY) {
-            progress.warned_at = Some(now);
+        if progress.take_turn_to_warn() {
             let message = failure.message().trim_end_matches('.');
             // The first line of advice names a cause, such as a refused certificate.
             self.remarks.warn(&match failure.advice().first() {
@@ -193,6 +203,13 @@ impl Status {
         }
         let first_at = progress.failing.as_ref().map_or(now, |it| it.first_at);
         progress.failing = Some(Failing { first_at, latest_at: now, latest: failure });
+    }
+
+    /// Warns of something that delays changes, although no request for them has failed.
+    pub(super) fn note_delay(&self, warning: &str) {
+        if self.progress().take_turn_to_warn() {
+            self.remarks.warn(warning);
+        }
     }
 
     /// A scan finds the losses again. They count until it ends, because the mirror may stop before that.
@@ -363,8 +380,10 @@ impl Status {
     pub(super) fn lag(&self) -> Duration {
         let progress = self.progress();
         let since_compared = progress.compared_at.elapsed();
-        let lag_ms =
-            |changes: &Arc<Changes>| changes.now_ms().saturating_sub(changes.queue().complete_ms());
+        let lag_ms = |changes: &Arc<Changes>| {
+            let heard_ms = changes.silent_owners().map_or(u64::MAX, |it| it.since_ms);
+            changes.now_ms().saturating_sub(changes.queue().complete_ms().min(heard_ms))
+        };
         let Some(longest_ms) = progress.buckets.values().map(lag_ms).max() else {
             return since_compared;
         };

@@ -4,8 +4,8 @@
 //! value is put as a further sibling, and only the last put carries the context. The operation ids are random, so that the nodes do not
 //! treat these puts as retries of an earlier import. Another read confirms the result.
 //!
-//! A CRDT state or timestamped value is merged in if the merge yields exactly that value. Otherwise the key is deleted first, and is
-//! briefly absent.
+//! A CRDT state or timestamped value is merged in if the merge yields exactly that value. Otherwise it is written with the
+//! read's context. Earlier releases cannot do that, so there the key is deleted first, and is briefly absent.
 
 use kvorum_protocol::limits::{INLINE_VALUE_BYTES, SIBLING_BYTES, SIBLINGS};
 use kvorum_protocol::{ErrorClass, MergeRule};
@@ -13,7 +13,7 @@ use kvorum_protocol::{ErrorClass, MergeRule};
 use crate::copy::planted::Planted;
 use crate::copy::write::compare::{Comparison, Difference, Expiry, Metadata, has_seen, joined};
 use crate::copy::write::value::Value;
-use crate::copy::write::{Done, Existing, KeyWrite, Put, TargetValues};
+use crate::copy::write::{Done, Existing, KeyWrite, Put, TargetValues, is_old_node};
 use crate::terminal::exit_code::ExitCode;
 use crate::terminal::failure::{Failure, Outcome};
 
@@ -217,9 +217,9 @@ impl KeyWrite<'_> {
         Ok(())
     }
 
-    /// Writes a CRDT state or timestamped value, deleting the key first if a merge would give another result. It always deletes after a
-    /// failed attempt, because an expired value is invisible to reads but its timestamp still wins the merge. Returns false if the value
-    /// has expired.
+    /// Writes a CRDT state or timestamped value, which replaces the key's value if a merge would give another result. It always replaces
+    /// after a failed attempt, because an expired value is invisible to reads but its timestamp still wins the merge. Returns false if the
+    /// value has expired.
     async fn restore(
         &mut self,
         found: &TargetValues,
@@ -231,9 +231,20 @@ impl KeyWrite<'_> {
             MergeRule::LossyLww => has_seen(rule, &there.stored, &value.stored),
             _ => joined(&there.stored, &value.stored).is_none_or(|joined| joined != value.stored),
         });
+        let must_replace = is_in_the_way || has_failed;
+        match self.import(value, found.context.clone().filter(|_| must_replace)).await {
+            Err(error) if must_replace && is_old_node(&error) => {
+                self.delete_and_join(found, value).await
+            }
+            imported => imported.map_err(|error| self.failed(&error)),
+        }
+    }
+
+    /// Replaces a CRDT state or timestamped value in a cluster that has nodes of an earlier release.
+    async fn delete_and_join(&mut self, found: &TargetValues, value: &Value) -> Outcome<bool> {
         // The cluster rejects an oversized state, so the key must not be deleted for it.
-        let fits = !rule.is_mergeable() || value.stored.len() <= INLINE_VALUE_BYTES;
-        if fits && (is_in_the_way || has_failed) {
+        let fits = !self.rule().is_mergeable() || value.stored.len() <= INLINE_VALUE_BYTES;
+        if fits {
             self.check_takes_writes(found).await?;
             // That merge is a new version, which the delete must cover too.
             let found = self.read(Existing::Replace).await?;

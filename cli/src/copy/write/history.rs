@@ -13,12 +13,12 @@ use std::collections::VecDeque;
 use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
-use kvorum_client::{OperationError, PutError};
+use kvorum_client::PutError;
 use kvorum_protocol::{Dot, INCOMPLETE_TAG, RequestError, Tag, VersionEdit};
 
 use crate::copy::write::compare::{Comparison, Difference, Metadata};
 use crate::copy::write::value::Value;
-use crate::copy::write::{Done, Existing, KeyWrite, Put};
+use crate::copy::write::{Done, Existing, KeyWrite, Put, is_old_node};
 use crate::terminal::failure::Outcome;
 
 /// The steps that make a history equal. Each list has the oldest version first.
@@ -532,8 +532,4 @@ impl KeyWrite<'_> {
         }
         Ok(())
     }
-}
-
-fn is_old_node(error: &OperationError) -> bool {
-    matches!(error.refusal(), Some(RequestError::OldNode { .. }))
 }

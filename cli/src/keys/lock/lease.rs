@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use kvorum_client::{Bucket, OperationError};
-use kvorum_protocol::Key;
+use kvorum_protocol::{Key, Versioning};
 use rustix::time::{ClockId, clock_gettime};
 use tokio::time::sleep;
 
@@ -28,6 +28,8 @@ pub(super) struct Lease {
     /// The revision of the last acknowledged write, and when that write was sent.
     pub(super) revision: u64,
     sent: Duration,
+    /// The bucket's versioning at that write.
+    pub(super) versioning: Option<Versioning>,
     /// A write may have been applied since the key was last seen with another holder.
     pub(super) may_be_taken: bool,
 }
@@ -48,6 +50,7 @@ impl Lease {
             timeout: timeout.min(ttl / 2),
             revision: 0,
             sent: since_boot(),
+            versioning: None,
             may_be_taken: false,
         }
     }
@@ -77,6 +80,7 @@ impl Lease {
         let (sent, put) = (since_boot(), self.bucket.put(self.key.to_bytes(), self.holder.clone()));
         let done = put.if_revision(revision).ttl(self.ttl).deadline(self.timeout).send().await?;
         (self.revision, self.sent) = (done.revision(), sent);
+        self.versioning = done.versioning;
         Ok(())
     }
 

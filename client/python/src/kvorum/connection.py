@@ -14,7 +14,7 @@ from typing import Any, cast
 
 from kvorum import messages, wire
 from kvorum.endpoint import Endpoint, Identity, certified_node, server_name
-from kvorum.errors import ConnectError, OldNode, UnknownError
+from kvorum.errors import AccessReason, ConnectError, OldNode, Unauthenticated, UnknownError
 from kvorum.processes import Inherited, leave_to_parent
 from kvorum.wire import DecodeError
 
@@ -31,6 +31,9 @@ IN_FLIGHT = 1024
 """The most requests in flight on one connection: as many as a node works on at a time."""
 
 _READ_BYTES = 256 * 1024
+
+_REVOKED_ALERT = "ALERT_CERTIFICATE_REVOKED"
+"""Part of OpenSSL's name for the alert with which a node refuses a revoked certificate."""
 
 
 class NotSent(Exception):
@@ -88,7 +91,9 @@ class Connection(asyncio.Protocol, Inherited):
         except TimeoutError as error:
             raise ConnectError(f"{endpoint}: no answer within {CONNECT_PATIENCE_S:g} s") from error
         except (OSError, Lost, DecodeError) as error:
-            raise ConnectError(f"{endpoint}: {str(error) or 'the connection ended before the greeting'}") from error
+            cause = str(error) or "the connection ended before the greeting"
+            refusal = Unauthenticated(AccessReason.REVOKED) if _REVOKED_ALERT in cause else None
+            raise ConnectError(f"{endpoint}: {cause}", refusal) from error
 
     @classmethod
     async def _open(cls, endpoint: Endpoint, identity: Identity | None, token: str) -> Connection:

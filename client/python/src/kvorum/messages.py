@@ -39,8 +39,12 @@ WATCH = 256
 """Feature bit: the node supports digests and recently changed keys."""
 CATALOG = 2048
 """Feature bit: the client or node supports the catalog, in which a majority decides buckets and tokens."""
+STATE_REPLACEMENT = 16384
+"""Feature bit: the node can replace a CRDT state or a ``lossy-lww`` value with an exported one."""
 
-FEATURES = LARGE_VALUES | ABOUT | LISTINGS | EPOCHS | REDUNDANCY | CONSENSUS | OBJECTS | WATCH | CATALOG
+FEATURES = (
+    LARGE_VALUES | ABOUT | LISTINGS | EPOCHS | REDUNDANCY | CONSENSUS | OBJECTS | WATCH | CATALOG | STATE_REPLACEMENT
+)
 """All features that this client supports."""
 
 BucketName = Annotated[str, Name]
@@ -330,6 +334,8 @@ class Update:
     change: Annotated[Operation, OPERATION]
     options: Options
     about: About = UNTOLD
+    replaces: Annotated[bytes, Context] = b""
+    """For a join or restore: it replaces the versions that were read with this context, instead of being merged with them."""
 
 
 class _AnyRequest(Choice):
@@ -1909,6 +1915,8 @@ def needs(request: Request) -> int:
     """The features that a node needs for a request. An older node would ignore part of it, or fail without naming the cause."""
     if isinstance(request, InSession):
         return needs(request.request)
+    if isinstance(request, Update) and request.replaces:
+        return STATE_REPLACEMENT
     if isinstance(request, WatchRequest) or isinstance(getattr(request, "replaces", None), AsVersion):
         return WATCH
     if isinstance(request, VersionRequest | DeleteBucket):

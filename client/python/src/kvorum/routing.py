@@ -5,7 +5,7 @@ Nodes forward misrouted requests, so a stale topology costs a hop but never caus
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from typing import Any
 
@@ -65,10 +65,19 @@ class Layout:
         name = bucket.encode("ascii")
         digest = hash16(bytes([len(name)]) + name + key)
         partition = int.from_bytes(digest) >> (128 - (self.partitions.bit_length() - 1))
-        start = partition * table.width * 2
-        row = table.cells[start : start + table.width * 2]
-        nodes = [self.members[int.from_bytes(row[at : at + 2])] for at in range(0, len(row), 2)]
+        nodes = self._preference_list(table, partition)
         return Place(digest, partition, tuple(nodes[: table.owners]), tuple(nodes[table.owners :]))
+
+    def owners_of_partitions(self, class_id: int) -> Iterator[list[bytes]]:
+        """The owners of each partition; none when the layout has no such class."""
+        if table := self._tables.get(class_id):
+            for partition in range(self.partitions):
+                yield self._preference_list(table, partition)[: table.owners]
+
+    def _preference_list(self, table: _Table, partition: int) -> list[bytes]:
+        start = partition * table.width * 2
+        cells = table.cells[start : start + table.width * 2]
+        return [self.members[int.from_bytes(cells[at : at + 2])] for at in range(0, len(cells), 2)]
 
 
 def _plain(bucket: str) -> str:
@@ -98,6 +107,17 @@ class Topology:
         if settings is None or self.layout is None:
             return None
         return self.layout.place(bucket, key, settings.replication_class)
+
+    def lacks_write_quorum(self, bucket: str, absent: frozenset[bytes]) -> bool:
+        """Whether some keys of a bucket have fewer than W owners besides the ``absent`` ones."""
+        settings = self.buckets.get(_plain(bucket))
+        if settings is None or self.layout is None or not absent:
+            return False
+        for owners in self.layout.owners_of_partitions(settings.replication_class):
+            w = min(settings.w or len(owners) // 2 + 1, len(owners))
+            if sum(owner not in absent for owner in owners) < w:
+                return True
+        return False
 
     def knows_bucket_of(self, request: Any) -> bool:
         """Whether the topology lists the bucket of a request. One that it does not list may be newer than the topology."""

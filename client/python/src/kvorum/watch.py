@@ -20,9 +20,13 @@ from kvorum.data import Data, returned
 
 if TYPE_CHECKING:
     from kvorum.aio import Bucket
+    from kvorum.routing import Topology
 
 POLL_INTERVAL_S = 0.2
 """The interval between two polls of a node, and the pause after a failed request."""
+
+POLL_SILENCE_S = 10.0
+"""A node that has not answered a poll for this long counts as silent."""
 
 CHANGED_KEYS = 250_000
 """The most keys that wait to be read. If there are more, a scan finds them later."""
@@ -123,6 +127,7 @@ class Feed:
         """The digest of each key's last read."""
         self.events: deque[tuple[WatchEvent, bytes, bool]] = deque()
         """Each with its digest, and whether it was read after catching up."""
+        self._checked_silence: tuple[frozenset[bytes], Topology] | None = None
         self.delays: dict[bytes | str, errors.KvorumError] = {}
         """The last error of each key that cannot be read, of the polls and of the scan."""
         self.is_closed = False
@@ -202,6 +207,7 @@ class Feed:
         polls: dict[bytes, asyncio.Task[messages.RecentPage | errors.KvorumError]] = {}
         positions: dict[bytes, messages.RecentPosition] = {}
         failures: dict[bytes, errors.KvorumError] = {}
+        heard_at: dict[bytes, float] = {}
         members, now = self._core.topology.nodes.keys(), asyncio.get_running_loop().time
         try:
             while not self.is_closed and not self._home.is_closed:
@@ -209,6 +215,7 @@ class Feed:
                 before, members = members, self._core.topology.nodes.keys()
                 self._has_gap |= bool(before - members)
                 for node in members - polls.keys():
+                    heard_at.setdefault(node, now())
                     polls[node] = asyncio.create_task(self._poll_node(node, positions.get(node)))
                 await asyncio.wait(polls.values(), timeout=POLL_INTERVAL_S)
                 for node in [node for node, poll in polls.items() if poll.done()]:
@@ -218,7 +225,7 @@ class Feed:
                         continue
                     failures.pop(node, None)
                     self._is_supported = True
-                    positions[node] = page.position
+                    positions[node], heard_at[node] = page.position, now()
                     is_full = len(self._pending) + len(self._reading) >= CHANGED_KEYS
                     self._has_gap |= page.is_gap or (is_full and not self._pending.issuperset(page.keys))
                     self._queue(() if is_full else page.keys)
@@ -230,12 +237,25 @@ class Feed:
                     is_refused = sum(map(self._is_ended_by, failed)) * 2 > len(members)
                     if is_refused or len(failed) == len(members):
                         raise max(failed, key=self._is_ended_by)
+                self._note_silent(frozenset(node for node in members if now() - heard_at[node] > POLL_SILENCE_S))
                 self._has_positions = members <= positions.keys() | failures.keys()
                 self._progress.set()
                 await asyncio.sleep(next_round - now())
         finally:
             for poll in polls.values():
                 poll.cancel()
+
+    def _note_silent(self, nodes: frozenset[bytes]) -> None:
+        """Records a delay if these nodes may hide changes. That check reads the whole layout, so it is not repeated."""
+        topology = self._core.topology
+        if self._checked_silence == (nodes, topology):
+            return
+        self._checked_silence = nodes, topology
+        if not topology.lacks_write_quorum(self._bucket.name, nodes):
+            self.delays.pop("silence", None)
+            return
+        names = ", ".join(sorted(node.name for node in topology.nodes.values() if node.id in nodes))
+        self.delays["silence"] = errors.ConnectError(f"no answer from {names}, so the changes of some keys are delayed")
 
     async def _poll_node(
         self, node: bytes, position: messages.RecentPosition | None

@@ -12,6 +12,7 @@ use s3s::{S3Result, TrailingHeaders};
 use crate::access::Call;
 use crate::checksum::{Algorithm, Checksum, Verifier};
 use crate::error::{body_error, require, translate};
+use crate::http::chunk_signing;
 use crate::limits;
 
 enum Source {
@@ -47,8 +48,7 @@ impl Content {
             None => length.map(|it| it as u64),
         };
         // Otherwise the chunks' headers would be stored as part of the object.
-        let is_chunked =
-            call.header("x-amz-content-sha256").is_some_and(|it| it.starts_with("STREAMING-"));
+        let is_chunked = chunk_signing(&call.headers).is_some();
         require!(
             !is_chunked || call.trailers.is_some(),
             NotImplemented,

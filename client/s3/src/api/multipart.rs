@@ -160,6 +160,8 @@ impl Upload {
         check_part_number(number)?;
         let (verified, parts) =
             content.store(self.bucket.keys.write_parts(self.key.clone(), self.native)).await?;
+        // The upload may have ended while the body was arriving.
+        self.open().await?;
         let part = StoredPart {
             size: verified.size,
             md5: verified.md5,

@@ -452,13 +452,13 @@ pub(super) async fn get_object_attributes(
         readable(&call, (&input.bucket, &input.key, input.version_id.as_deref()), false).await?;
     let value = &version.value;
     require!(check_conditions(&call, &CONDITIONS, value)?.is_none(), NotModified);
-    let wants = |name| {
-        input
-            .object_attributes
-            .iter()
-            .flat_map(|it| it.as_str().split(','))
-            .any(|it| it.trim() == name)
-    };
+    let lists = input.object_attributes.iter();
+    let wanted = Vec::from_iter(lists.flat_map(|it| it.as_str().split(',')).map(str::trim));
+    let known = ["", "ETag", "Checksum", "ObjectParts", "StorageClass", "ObjectSize"];
+    for name in &wanted {
+        require!(known.contains(name), InvalidArgument, "An object has no attribute {name}.");
+    }
+    let wants = |name| wanted.contains(&name);
     let parts = if wants("ObjectParts") { object::parts(value)? } else { Vec::new() };
     let count = parts.len();
     let after = input.part_number_marker.unwrap_or(0).max(0);

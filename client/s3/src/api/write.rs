@@ -27,10 +27,10 @@ impl Condition {
     pub(super) fn of(call: &Call) -> S3Result<Condition> {
         let parse = |name| {
             call.header(name)
-                // No ETag is a star, so one in quotes means any.
-                .map(|it| if it == "\"*\"" { "*" } else { it })
                 .map(ETags::parse)
-                .map(|it| it.ok_or_else(|| s3_error!(InvalidArgument, "{name} must be an ETag or *.")))
+                .map(|it| {
+                    it.ok_or_else(|| s3_error!(InvalidArgument, "{name} must be an ETag or *."))
+                })
                 .transpose()
         };
         Ok(Condition { matching: parse("if-match")?, not_matching: parse("if-none-match")? })

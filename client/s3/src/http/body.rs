@@ -1,21 +1,25 @@
 //! Reads a request's body for `s3s`: with a timeout, in bounded chunks, and with the check of its SHA-256 that `s3s` omits.
 
 use std::collections::VecDeque;
+use std::future::poll_fn;
 use std::io;
+use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::{StreamExt, stream};
+use hyper::body::Body as _;
+use hyper::{HeaderMap, Method};
 use s3s::crypto::{Checksum as _, Sha256};
 use s3s::dto::StreamingBlob;
 use s3s::{Body, HttpRequest, S3Result, s3_error};
 use tokio::time::{Instant, timeout};
 
 use super::chunks::Chunks;
-use super::{Tracked, form, header};
-use crate::error::require;
+use super::{Tracked, chunk_signing, form, header, screen};
+use crate::error::{require, sha256_mismatch};
 use crate::memory::too_busy;
 use crate::{Gateway, limits};
 
@@ -32,24 +36,32 @@ struct Guard {
     announced: Option<AnnouncedSha256>,
 }
 
-/// The hash in `x-amz-content-sha256`, which `s3s` checks only as part of a V4 signature in the `Authorization` header.
+/// The hash in `x-amz-content-sha256`.
 struct AnnouncedSha256 {
     hex: String,
+    /// It is part of a V4 signature in the `Authorization` header. Only then does `s3s` check it, but not correctly for an empty body.
+    is_signed: bool,
     hasher: Sha256,
 }
 
 impl AnnouncedSha256 {
     fn of(request: &HttpRequest) -> Option<AnnouncedSha256> {
         let headers = request.headers();
-        let is_v4 = header(headers, "authorization").is_some_and(|it| it.starts_with("AWS4-"));
+        let is_signed = header(headers, "authorization").is_some_and(|it| it.starts_with("AWS4-"));
         let hex = header(headers, "x-amz-content-sha256")?.to_ascii_lowercase();
         let is_hash = hex.len() == 64 && hex.bytes().all(|it| it.is_ascii_hexdigit());
-        (is_hash && !is_v4 && !request.method().is_safe())
-            .then(|| AnnouncedSha256 { hex, hasher: Sha256::new() })
+        (is_hash && !request.method().is_safe()).then(|| AnnouncedSha256 {
+            hex,
+            is_signed,
+            hasher: Sha256::new(),
+        })
     }
 
     fn check(self) -> S3Result<()> {
         let found = self.hasher.finalize().map(|byte| format!("{byte:02x}")).concat();
+        if self.is_signed && found != self.hex {
+            return Err(sha256_mismatch());
+        }
         require!(found == self.hex, BadDigest, "The body does not match x-amz-content-sha256.");
         Ok(())
     }
@@ -64,9 +76,8 @@ pub(super) fn guard(
     if tracked.lock().length == Some(0) {
         return announced.map_or(Ok(()), AnnouncedSha256::check);
     }
-    let streaming = header(request.headers(), "x-amz-content-sha256")
-        .and_then(|it| it.strip_prefix("STREAMING-"))
-        .filter(|_| !form::is_form(request));
+    let announced = announced.filter(|it| !it.is_signed);
+    let streaming = chunk_signing(request.headers()).filter(|_| !form::is_form(request));
     let guard = Guard {
         gateway: Arc::clone(gateway),
         tracked: tracked.clone(),
@@ -88,6 +99,34 @@ pub(super) fn guard(
     });
     *request.body_mut() = StreamingBlob::wrap(pieces).into();
     Ok(())
+}
+
+/// `s3s` ignores the body of a copy or a delete. If no header says whether there is one, this reads its start.
+pub(super) async fn check_unmeasured(request: &mut HttpRequest) -> S3Result<()> {
+    let headers = request.headers();
+    let is_copy = request.method() == Method::PUT && headers.contains_key("x-amz-copy-source");
+    let is_unmeasured =
+        headers.contains_key("transfer-encoding") && chunk_signing(headers).is_none();
+    if is_unmeasured && (is_copy || request.method() == Method::DELETE) {
+        let start = std::mem::take(request.body_mut()).next().await;
+        require!(start.is_none(), InvalidRequest, "A copy or a delete takes no body.");
+    }
+    Ok(())
+}
+
+/// The next bytes of a body. The stream of `s3s` would skip its trailers.
+async fn next_data(body: &mut Body) -> S3Result<Option<Bytes>> {
+    while let Some(frame) = poll_fn(|context| Pin::new(&mut *body).poll_frame(context)).await {
+        let frame =
+            frame.map_err(|_| s3_error!(IncompleteBody, "The body is shorter than announced."))?;
+        for name in frame.trailers_ref().into_iter().flat_map(HeaderMap::keys) {
+            screen::check_http_trailer(name.as_str())?;
+        }
+        if let Ok(bytes) = frame.into_data() {
+            return Ok(Some(bytes));
+        }
+    }
+    Ok(None)
 }
 
 impl Guard {
@@ -125,12 +164,9 @@ impl Guard {
 
     async fn receive(&mut self) -> S3Result<Option<Bytes>> {
         let began = Instant::now();
-        let next = timeout(self.patience, self.body.next())
+        let next = timeout(self.patience, next_data(&mut self.body))
             .await
-            .map_err(|_| s3_error!(RequestTimeout, "The body arrives too slowly."))?;
-        let next = next
-            .transpose()
-            .map_err(|_| s3_error!(IncompleteBody, "The body is shorter than announced."))?;
+            .map_err(|_| s3_error!(RequestTimeout, "The body arrives too slowly."))??;
         let length = next.as_ref().map_or(0, Bytes::len) as u64;
         let earned = Duration::from_secs(length) / limits::SLOWEST_BYTES_PER_S;
         self.patience = (self.patience.saturating_sub(began.elapsed()) + earned)

@@ -11,14 +11,13 @@ use bytes::{Bytes, BytesMut};
 use futures_util::{StreamExt, stream};
 use hyper::header::{CONTENT_TYPE, HeaderName, HeaderValue};
 use hyper::{HeaderMap, Method};
-use memchr::memmem::find;
-use percent_encoding::percent_decode_str;
 use s3s::dto::StreamingBlob;
 use s3s::post_policy::{PostPolicy, PostPolicyCondition};
 use s3s::{HttpRequest, HttpResponse, S3Result, s3_error};
 use serde_json::{Map, Value};
 use url::Url;
 
+use super::form_data::Form;
 use super::response::element;
 use super::{Tracked, header, screen};
 use crate::error::require;
@@ -49,15 +48,9 @@ pub(super) async fn normalise(
         "A form's file has at most 16 MiB. Use a presigned PUT."
     );
     let body = read(gateway, request, length, tracked).await?;
-    let boundary =
-        header(request.headers(), "content-type").and_then(|it| parameter(it, "boundary"));
-    let parsed = boundary.and_then(|boundary| parse(&body, &boundary));
-    let (fields, file) = parsed.ok_or_else(|| {
-        s3_error!(
-            MalformedPOSTRequest,
-            "A form has up to 20 KiB of distinct fields of one line each, and then one field `file`, which must not contain the boundary."
-        )
-    })?;
+    let content_type = header(request.headers(), "content-type").unwrap_or_default();
+    let Form { fields, filename, file } = Form::parse(&body, content_type)?;
+    let fields = as_headers(fields, filename.as_deref())?;
     screen::check_form_fields(&fields)?;
     check_policy(&fields)?;
     check_redirect(&fields)?;
@@ -115,110 +108,31 @@ async fn read(
     Ok(body.freeze())
 }
 
-/// The fields and the file. As in S3, fields after the file are ignored, but a second file is refused.
-fn parse(body: &Bytes, boundary: &str) -> Option<(HeaderMap, Bytes)> {
-    let delimiter = format!("\r\n--{boundary}");
-    let mut fields = Vec::new();
-    let mut at = find(body, &delimiter.as_bytes()[2..])? + delimiter.len() - 2;
-    let (filename, file) = loop {
-        let start = at + find(&body[at..], b"\r\n\r\n")? + 4;
-        if start > limits::FORM_FIELDS_BYTES {
-            return None;
-        }
-        let end = start + find(&body[start..], delimiter.as_bytes())?;
-        let disposition = disposition_of(&body[at..])?;
-        let name = HeaderName::try_from(parameter(disposition, "name")?).ok()?;
-        if name == "file" {
-            if !has_only_fields(&body[end..], delimiter.as_bytes()) {
-                return None;
-            }
-            break (file_name(disposition)?, body.slice(start..end));
-        }
-        fields.push((name, str::from_utf8(&body[start..end]).ok()?));
-        at = end + delimiter.len();
-    };
-    let mut map = HeaderMap::new();
-    let filename = filename.rsplit(['/', '\\']).next()?;
+/// Replaces `${filename}` in the fields, and refuses those that cannot be a header.
+fn as_headers(fields: Vec<(HeaderName, &str)>, filename: Option<&str>) -> S3Result<HeaderMap> {
+    let mut headers = HeaderMap::new();
     for (name, value) in fields {
-        let value = match name.as_str() {
-            name if name == "tagging" || name.starts_with("x-ignore-") => {
-                value.replace(['\r', '\n'], " ")
-            }
-            _ => value.replacen(
-                "${filename}",
-                filename.get(..filename.len().min(limits::KEY_BYTES + 1))?,
-                2,
-            ),
+        let may_have_lines = name == "tagging" || name.as_str().starts_with("x-ignore-");
+        let value = if may_have_lines {
+            value.replace(['\r', '\n'], " ")
+        } else {
+            require!(
+                filename.is_some() || !value.contains("${filename}"),
+                MalformedPOSTRequest,
+                "The file's name cannot be decoded. Send it in UTF-8, as filename or filename*."
+            );
+            value.replacen("${filename}", filename.unwrap_or_default(), 2)
         };
-        let is_repeated = map.insert(name, HeaderValue::try_from(value).ok()?).is_some();
-        if is_repeated {
-            return None;
-        }
+        let value = HeaderValue::try_from(value).map_err(|_| {
+            s3_error!(
+                MalformedPOSTRequest,
+                "The field {name} has a line break or another control character."
+            )
+        })?;
+        let is_repeated = headers.insert(&name, value).is_some();
+        require!(!is_repeated, MalformedPOSTRequest, "The form has the field {name} twice.");
     }
-    Some((map, file))
-}
-
-/// The `Content-Disposition` of the part that follows a delimiter. `None` also if the delimiter's line continues, because it is then content.
-fn disposition_of(part: &[u8]) -> Option<&str> {
-    let head = &part[..find(part, b"\r\n\r\n")?];
-    let mut lines = str::from_utf8(head).ok()?.lines();
-    lines.next().filter(|padding| padding.trim().is_empty())?;
-    lines.find(|it| it.to_ascii_lowercase().starts_with("content-disposition:"))
-}
-
-/// Whether the rest of a form, from the delimiter after its file, has neither another file nor more of that one.
-fn has_only_fields(rest: &[u8], delimiter: &[u8]) -> bool {
-    let mut rest = &rest[delimiter.len()..];
-    while let Some(end) = find(rest, delimiter) {
-        let name = disposition_of(&rest[..end]).and_then(|it| parameter(it, "name"));
-        if name.is_none_or(|name| name.eq_ignore_ascii_case("file")) {
-            return false;
-        }
-        rest = &rest[end + delimiter.len()..];
-    }
-    rest.starts_with(b"--") || rest.trim_ascii().is_empty()
-}
-
-/// The name of a form's file, which is empty if it has none. `None` if it cannot be decoded.
-fn file_name(disposition: &str) -> Option<String> {
-    if let Some(plain) = parameter(disposition, "filename") {
-        return Some(plain);
-    }
-    // RFC 8187, as in `UTF-8'en'caf%C3%A9.txt`.
-    let Some(extended) = parameter(disposition, "filename*") else { return Some(String::new()) };
-    let (charset, rest) = extended.split_once('\'')?;
-    let (_language, encoded) = rest.split_once('\'')?;
-    let decoded = percent_decode_str(encoded).decode_utf8().ok()?;
-    let is_utf8 = charset.eq_ignore_ascii_case("utf-8") || decoded.is_ascii();
-    is_utf8.then(|| decoded.into_owned())
-}
-
-/// The value of `; name=value` or `; name="value"` in a header.
-fn parameter(header: &str, name: &str) -> Option<String> {
-    let mut rests = header.match_indices(';').map(|(at, _)| header[at + 1..].trim_start());
-    let value = rests.find_map(|rest| {
-        let (found, value) = rest.split_once('=')?;
-        found.trim_end().eq_ignore_ascii_case(name).then_some(value.trim_start())
-    })?;
-    match value.strip_prefix('"') {
-        Some(quoted) => Some(unquoted(quoted)),
-        None => value.split(';').next().map(str::to_owned),
-    }
-}
-
-/// The text up to the closing quote. Go and curl write a quote as `\"`, but browsers do not escape a backslash, which may come last.
-fn unquoted(mut rest: &str) -> String {
-    let mut text = String::new();
-    while let Some((before, after)) = rest.split_once('"') {
-        let ends_parameter =
-            after.trim_start().is_empty() || after.starts_with(';') && !after.contains('"');
-        match before.strip_suffix('\\') {
-            Some(before) if !ends_parameter => text.extend([before, "\""]),
-            _ => return text + before,
-        }
-        rest = after;
-    }
-    text + rest
+    Ok(headers)
 }
 
 /// `s3s` would refuse the URL only after the object has been stored.
@@ -272,7 +186,9 @@ fn check_policy(fields: &HeaderMap) -> S3Result<()> {
 
 /// `s3s` ignores unknown members of a policy, so a condition outside of `conditions` would not hold. It reports any other fault itself.
 fn check_members(policy: &str) -> S3Result<()> {
-    let json = BASE64.decode(policy).unwrap_or_default();
+    let json = BASE64
+        .decode(policy)
+        .map_err(|_| s3_error!(InvalidPolicyDocument, "The policy is not base64 with padding."))?;
     let members: Map<String, Value> = serde_json::from_slice(&json).unwrap_or_default();
     for name in members.keys() {
         require!(
@@ -321,53 +237,4 @@ fn with_quoted_etag(location: &str) -> Option<HeaderValue> {
     let (url, rest) = location.rsplit_once("&etag=")?;
     let (etag, rest) = rest.split_at_checked(32)?;
     format!("{url}&etag=%22{etag}%22{rest}").try_into().ok()
-}
-
-#[cfg(test)]
-mod tests {
-    use super::{file_name, parameter, parse};
-    use crate::fuzz::Target;
-
-    const FORM: &str = "--b\r\nContent-Disposition: form-data; name=\"Key\"\r\n\r\na/${filename}\r\n\
-        --b\r\nContent-Disposition: form-data; name=file; filename=\"C:\\x;y.txt\"\r\n\r\nhello\r\n--b--\r\n";
-
-    #[test]
-    fn a_quote_in_a_file_name_may_be_escaped() {
-        let name =
-            |quoted: &str| parameter(&format!("form-data; filename={quoted}"), "filename").unwrap();
-        assert_eq!(name(r#""a \"b\"""#), r#"a "b""#);
-        assert_eq!(name(r#""5\"; disk.txt""#), r#"5"; disk.txt"#);
-        assert_eq!(name(r#""folder\""#), r"folder\");
-    }
-
-    #[test]
-    fn every_spelling_of_a_file_name_is_read_or_refused() {
-        let name = |parameter: &str| file_name(&format!("form-data; name=file; {parameter}"));
-        assert_eq!(name("FileName = a.txt").as_deref(), Some("a.txt"));
-        assert_eq!(name("filename*=utf-8''caf%C3%A9").as_deref(), Some("café"));
-        assert_eq!(name("size=1").as_deref(), Some(""));
-        assert_eq!(name("filename*=ISO-8859-1''caf%E9"), None);
-    }
-
-    #[test]
-    fn no_file_or_part_of_one_is_dropped() {
-        let followed_by =
-            |rest: &str| parse(&FORM.replace("hello", &format!("hello\r\n--b{rest}")).into(), "b");
-        let part = |name: &str| format!("\r\nContent-Disposition: form-data; name={name}\r\n\r\n");
-        assert_eq!(followed_by(&part("submit")).unwrap().1, "hello");
-        for rest in [&part("file"), "-inner\r\nmore", "--\r\nmore"] {
-            assert_eq!(followed_by(rest), None, "{rest}");
-        }
-    }
-
-    #[test]
-    fn fuzz_forms() {
-        let (fields, file) = parse(&FORM.into(), "b").unwrap();
-        assert_eq!((fields["key"].as_bytes(), &file[..]), (&b"a/x;y.txt"[..], &b"hello"[..]));
-        Target::new([FORM]).run(|input| {
-            let (fields, file) = parse(&input.to_vec().into(), "b")?;
-            assert!(!fields.contains_key("file") && !file.windows(5).any(|it| it == b"\r\n--b"));
-            Some(())
-        });
-    }
 }

@@ -8,7 +8,7 @@ use hyper::{HeaderMap, Method, Uri};
 use s3s::{HttpRequest, S3Result, s3_error};
 use time::OffsetDateTime;
 
-use super::header;
+use super::{chunk_signing, header};
 use crate::checksum::Checksum;
 use crate::error::require;
 use crate::{limits, local_ms, object};
@@ -74,6 +74,9 @@ const WRITE_PARAMETERS: [&str; 12] = [
 /// Only answers have this header.
 const VERSION_HEADER: &str = "x-amz-version-id";
 const NAME_THE_VERSION: &str = "Name the version in the query parameter versionId.";
+
+/// Some clients send the `Content-MD5` of every request's body.
+const MD5_OF_NO_BYTES: &str = "1B2M2Y8AsgTpgAmY7PhCfg==";
 
 /// Parameters that only the listings of a bucket have.
 const LISTING_PARAMETERS: [&str; 4] = ["list-type", "encoding-type", "versions", "uploads"];
@@ -152,22 +155,16 @@ pub(super) fn check_request(request: &mut HttpRequest) -> S3Result<()> {
         );
     }
     // `hyper` would leave any other coding in the body.
+    let codings = Vec::from_iter(headers.get_all("transfer-encoding"));
     require!(
-        headers
-            .get_all("transfer-encoding")
-            .iter()
-            .all(|it| it.as_bytes().eq_ignore_ascii_case(b"chunked")),
+        codings.len() < 2
+            && codings.iter().all(|it| it.as_bytes().eq_ignore_ascii_case(b"chunked")),
         NotImplemented,
         "The only Transfer-Encoding is chunked."
     );
-    // Only the trailers of an aws-chunked body are read.
-    let is_aws_chunked =
-        header(headers, "x-amz-content-sha256").is_some_and(|it| it.starts_with("STREAMING-"));
-    require!(
-        is_aws_chunked || !header(headers, "trailer").is_some_and(names_checksum),
-        NotImplemented,
-        "Send the checksum as a header, or as the trailer of an aws-chunked body."
-    );
+    if chunk_signing(headers).is_none() {
+        check_http_trailer(header(headers, "trailer").unwrap_or_default())?;
+    }
     match header(headers, "authorization") {
         Some(_) if is_presigned => {
             return Err(s3_error!(InvalidArgument, "Sign either the headers or the query."));
@@ -342,6 +339,7 @@ pub(super) fn check_call(
             return Err(s3_error!(NotImplemented, "The subresource {name} is not implemented."));
         }
     }
+    check_position(call, &query)?;
     if call == "ListBuckets" {
         // Clients would take the list of buckets for an empty bucket.
         require!(
@@ -364,6 +362,22 @@ pub(super) fn check_call(
         );
     }
     check_features(headers)
+}
+
+/// A listing that ignored the position of the other version would return its first page again and again.
+fn check_position(call: &str, query: &Query<'_>) -> S3Result<()> {
+    let (foreign, advice): (&[&str], _) = match call {
+        "ListObjects" => {
+            (&["start-after", "continuation-token"], "Add list-type=2, or use marker.")
+        }
+        "ListObjectsV2" => (&["marker"], "Use start-after or continuation-token."),
+        _ => return Ok(()),
+    };
+    for name in foreign {
+        let is_given = query.get(*name).is_some_and(|it| !it.is_empty());
+        require!(!is_given, InvalidArgument, "{call} has no parameter {name}. {advice}");
+    }
+    Ok(())
 }
 
 /// `s3s` ignores a parameter that it does not know, and so takes an unknown subresource or a mistyped version for the object itself.
@@ -432,8 +446,9 @@ fn check_is_meant(call: &str, query: &Query<'_>, headers: &HeaderMap) -> S3Resul
         "A delete has no x-amz-copy-source."
     );
     if matches!(call, "CopyObject" | "UploadPartCopy") {
+        let has_md5 = header(headers, "content-md5").is_some_and(|it| it != MD5_OF_NO_BYTES);
         require!(
-            Checksum::announced(headers)?.is_none(),
+            Checksum::announced(headers)?.is_none() && !has_md5,
             NotImplemented,
             "A copy does not compare its source with a checksum. Use x-amz-copy-source-if-match."
         );
@@ -511,6 +526,16 @@ pub(super) fn check_form_query(uri: &Uri) -> S3Result<()> {
 pub(super) fn check_form_fields(fields: &HeaderMap) -> S3Result<()> {
     check_conditions_and_ranges("PostObject", true, fields)?;
     check_features(fields)
+}
+
+/// Only the trailers of an aws-chunked body are compared with it.
+pub(super) fn check_http_trailer(names: &str) -> S3Result<()> {
+    require!(
+        !names_checksum(names),
+        NotImplemented,
+        "Send the checksum as a header, or as the trailer of an aws-chunked body."
+    );
+    Ok(())
 }
 
 fn names_checksum(text: &str) -> bool {

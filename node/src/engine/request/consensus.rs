@@ -129,6 +129,14 @@ impl Consensus {
         machine
     }
 
+    fn sets_expiry(&self) -> bool {
+        match self.paxos.write.as_ref().map(|write| &write.change) {
+            Some(Change::Value { expires_at_ms, .. }) => expires_at_ms.is_some(),
+            Some(Change::Finish(finish)) => finish.expires_at_ms.is_some(),
+            _ => false,
+        }
+    }
+
     /// Whether the write may have been applied since this node received it.
     fn may_have_applied(&self) -> bool {
         self.is_in_doubt || self.paxos.may_have_applied()
@@ -452,6 +460,11 @@ impl Machine for Consensus {
             write.archived = Some(Vec::new());
         }
         self.untried.retain(|node| !self.is_forwarded || *node == turn.me);
+        if self.sets_expiry() && turn.clocks.is_unconfirmed() {
+            // This node's clock may be slow, and a lease would then end early. So another owner computes the expiry time.
+            self.untried.retain(|node| *node != turn.me);
+            self.error = Some(unavailable(turn.me, OwnerCause::ClockSkew));
+        }
         if self.paxos.write.is_some() || !self.untried.contains(&turn.me) {
             return self.try_next(turn);
         }

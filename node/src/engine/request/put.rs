@@ -209,8 +209,8 @@ impl Put {
     fn begin(&mut self, turn: &mut Turn<'_>) -> Progress {
         if self.write.retry {
             let sought = LookupTarget::Operation(self.write.operation, self.write.rule);
-            let lookup = RetryLookup::start(turn, &self.write.place, sought, self.deadline_ns);
-            let lookup = lookup.hearing_at_least(self.write.w);
+            let Write { place, w, .. } = &self.write;
+            let lookup = RetryLookup::start(turn, place, sought, *w, self.deadline_ns);
             self.phase = Phase::LookingUp(lookup);
             return Progress::Waiting;
         }

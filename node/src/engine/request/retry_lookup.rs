@@ -100,10 +100,13 @@ pub(crate) struct RetryLookup {
 
 impl RetryLookup {
     /// Reads the local record. The search may take half of the time that is left; the write needs the other half.
+    ///
+    /// It waits for silent nodes until `least_replies` nodes have replied, this one included.
     pub(crate) fn start(
         turn: &mut Turn<'_>,
         place: &Place,
         sought: LookupTarget,
+        least_replies: usize,
         deadline_ns: u64,
     ) -> RetryLookup {
         let key = place.key.clone();
@@ -120,7 +123,7 @@ impl RetryLookup {
             owners: place.owners.clone(),
             answers: Quorum::new(all.len(), &all, |node| turn.reaches(node)),
             replied: Owners::new(),
-            least_replies: 0,
+            least_replies,
             is_overdue: false,
             heard: VersionSet::empty(),
             has_full_list: false,
@@ -132,11 +135,6 @@ impl RetryLookup {
         turn.wake_at(until_ns.min(turn.now.after_ms(limits::SILENCE_MS)));
         turn.store(StoreRequest::Read { token: turn.token, key: lookup.record_at(turn.me) });
         lookup
-    }
-
-    /// Makes the lookup wait for silent nodes until this many have replied, this one included.
-    pub(crate) fn hearing_at_least(self, least_replies: usize) -> RetryLookup {
-        RetryLookup { least_replies, ..self }
     }
 
     fn has_heard_enough(&self) -> bool {

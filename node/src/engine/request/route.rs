@@ -411,7 +411,15 @@ impl RequestContext<'_> {
         }
         let change = Change::Operation(Box::new(update.change.clone()));
         let about = self.about(&update.about)?;
-        let write = self.check_write(place, &Replaces::Latest, change, &update.options)?;
+        let replaces = match update.replaces.clone() {
+            None => Replaces::Latest,
+            Some(_) if !update.change.is_import() => return Err(invalid(ArgumentKind::Rule)),
+            Some(context) => {
+                self.view.knows(Features::STATE_REPLACEMENT)?;
+                Replaces::Context { context }
+            }
+        };
+        let write = self.check_write(place, &replaces, change, &update.options)?;
         Ok(Write { about, ..write })
     }
 

@@ -26,8 +26,8 @@ impl Put {
         self.has_searched = true;
         if let Some(dot) = self.write.change.end_dot() {
             let (place, sought) = (&self.write.place, LookupTarget::Upload(dot.actor));
-            self.phase =
-                Phase::LookingUp(RetryLookup::start(turn, place, sought, self.deadline_ns));
+            let lookup = RetryLookup::start(turn, place, sought, 0, self.deadline_ns);
+            self.phase = Phase::LookingUp(lookup);
             return Progress::Waiting;
         }
         self.phase = Phase::Searching;
