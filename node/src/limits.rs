@@ -535,6 +535,10 @@ pub const STRAYS_SOON_MS: u64 = 50;
 /// Milliseconds before a failed hand-over is retried.
 pub const STRAYS_REST_MS: u64 = 1_000;
 
+/// How long the coordinator of a `consensus` request waits for its own disk once a majority of the other owners has voted, in
+/// milliseconds. It is far above a usual sync, and leaves a lease of a few seconds time for its renewal.
+pub const OWN_VOTE_PATIENCE_MS: u64 = 1_000;
+
 /// A disk counts as hung once one batch of writes has taken this long, in milliseconds. By then the default deadline of its writes is over.
 pub const HUNG_DISK_MS: u64 = 10_000;
 

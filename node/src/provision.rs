@@ -258,6 +258,8 @@ pub fn revoke(
     now: SystemTime,
 ) -> Result<Bytes, ProvisionError> {
     let path = directory.join(REVOKED_FILE);
+    // Two revocations at once would each write a list without the other's certificate. NFS cannot lock a directory.
+    let _lock = fs::File::open(directory).and_then(|file| file.lock().map(|()| file)).ok();
     let known = known.iter().filter_map(|der| authority.own_list(der));
     let mut so_far: Vec<_> = known.map(|list| list.der().clone()).collect();
     so_far.extend(read_list(directory)?);

@@ -37,3 +37,19 @@ def test_a_hung_disk_is_reported(cluster):
     partition = site.doc("ring", "where", "key")["partition"]
     [failure] = site.doc("repair", "partition", partition, exits=14)["failures"]
     assert failure.startswith("n3 has restarted meanwhile, or has not synced")
+
+
+def test_consensus_writes_go_on_beside_a_hung_disk(cluster):
+    site = cluster(3)
+    site.kv("bucket", "create", "locks", "--rule", "consensus")
+    os.kill(site.nodes["n3"]["pid"], signal.SIGTERM)
+    until(lambda: site.has_ended("n3"))
+    process = site.start_by_hand("n3")
+    site.callback(process.kill)
+    site.eventually("status")
+    print(json.dumps({"sync_us": 600_000_000, "is_full": False, "clock_ms": 0}), file=process.stdin, flush=True)
+    keys = [f"job{number}" for number in range(40)]
+    first_at_n3 = [key for key in keys if site.doc("ring", "where", key, "-b", "locks")["owners"][0]["name"] == "n3"]
+    assert first_at_n3
+    for key in first_at_n3[:3]:
+        site.kv("put", key, "holder", "-b", "locks", "--if-absent", "--timeout", "30s")

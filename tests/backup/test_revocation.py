@@ -33,3 +33,16 @@ def test_a_revoked_certificate_ends_watches_mirrors_and_waiting_locks(cluster):
         assert [process.wait(90) for process in (lock, watch, mirror)] == [5, 5, 5]
         with pytest.raises(kvorum.ConnectError, match="revoked"):
             next(python_watch)
+
+
+def test_simultaneous_revocations_are_all_on_the_list():
+    with Deployment(nodes=1) as site:
+        site.kv("cluster", "init", "--out", "cluster", f"--node=n1=127.0.0.1:{site.ports['n1']}")
+        names = [f"cluster/operator{number}" for number in range(12)]
+        for name in names:
+            site.kv("cert", "create", name, "--ca", "cluster/authority")
+        options = "--ca", "cluster/authority", "--config", "cluster/client/config.toml", "--timeout", "300ms"
+        revocations = [site.spawn(KV, "cert", "revoke", name, *options) for name in names]
+        assert {process.wait() for process in revocations} == {0}
+        listed = site.run("openssl", "crl", "-in", "cluster/authority/revoked.pem", "-noout", "-text").stdout
+        assert listed.count(b"Serial Number") >= len(names)

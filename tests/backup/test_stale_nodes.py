@@ -192,3 +192,13 @@ def test_a_mirror_repairs_a_target_whose_stale_node_brings_back_a_bucket_and_an_
     assert is_public() is not True
     until(lambda: has("again", b"new"), 120)
     assert mirror.poll() is None
+
+
+def test_a_watch_does_not_take_a_node_that_is_down_for_an_old_one(cluster):
+    site = cluster(3)
+    site.kill(["n1", "n2", "n3"])
+    for name in "n1", "n2":
+        site.wipe(name, metadata=True)
+        site.callback(site.start_by_hand(name).kill)
+    until(lambda: b"n3" in site.run(KV, "status", exits=None).stdout)
+    site.kv("watch", "--once", "--timeout", "2s", exits=3)

@@ -7,7 +7,7 @@ use std::future::Future;
 use std::os::unix::ffi::OsStringExt;
 
 use kvorum_client::large::explain_read;
-use kvorum_client::{Client, ErrorKind, OperationError, Topology};
+use kvorum_client::{Client, ConnectError, Endpoint, ErrorKind, OperationError, Topology};
 use kvorum_protocol::OperationId;
 use kvorum_protocol::message::{ArgumentKind, ErrorClass, OwnerCause, OwnerFailure, RequestError};
 use kvorum_ring::NodeId;
@@ -127,14 +127,17 @@ fn too_few_members(error: &OperationError, topology: &Topology) -> Option<String
     })
 }
 
+/// A line for each of the first endpoints that could not be used.
+pub(crate) fn unreached(causes: &[(Endpoint, ConnectError)]) -> impl Iterator<Item = String> {
+    causes.iter().take(5).map(|(endpoint, cause)| format!("{endpoint}: {cause}"))
+}
+
 /// Adds the fields of `--json`, the endpoints that could not be reached, and advice.
 fn with_details(failure: Failure, error: &OperationError) -> Failure {
     let mut failure =
         failure.detail("operation", error.operation.to_string()).detail("attempts", error.attempts);
     if let ErrorKind::NoNode(causes) = &error.kind {
-        for (endpoint, cause) in causes.iter().take(5) {
-            failure = failure.advise(format!("{endpoint}: {cause}"));
-        }
+        failure = failure.advise_all(unreached(causes));
     }
     match advice(error) {
         Some(advice) => failure.advise(advice),

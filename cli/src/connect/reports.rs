@@ -88,6 +88,17 @@ pub(crate) fn is_cut_off(status: &StatusDone, statuses: &[(NodeId, Option<Status
     !running.is_empty() && running.iter().all(|peer| !peer.up)
 }
 
+/// Whether a node reaches no more than half of the nodes that have answered, itself included. A split may leave it a few peers.
+pub(crate) fn is_in_minority(
+    status: &StatusDone,
+    statuses: &[(NodeId, Option<StatusDone>)],
+) -> bool {
+    let has_answered = |node| statuses.iter().any(|(other, it)| *other == node && it.is_some());
+    let running = status.peers.iter().filter(|peer| has_answered(peer.node));
+    let (reached, unreached): (Vec<_>, Vec<_>) = running.partition(|peer| peer.up);
+    unreached.len() > reached.len()
+}
+
 /// Whether a node has records that it has not compared with a peer since the two reconnected. A write with W = 1 may have no hint.
 fn has_unshared_records(status: &StatusDone, statuses: &[(NodeId, Option<StatusDone>)]) -> bool {
     // Only the node with the lower id reports on a pair.
@@ -112,6 +123,7 @@ pub(crate) fn nodes_with_unseen_writes(
     for (node, status) in statuses {
         let fault = match status {
             Some(status) if is_cut_off(status, statuses) => "is cut off from the others",
+            Some(status) if is_in_minority(status, statuses) => "is cut off from the majority",
             Some(status) if status.node.hinted_keys > 0 => "holds hints",
             Some(status) if has_unshared_records(status, statuses) => {
                 "has not completed anti-entropy since it reconnected to a peer"

@@ -95,7 +95,7 @@ pub(crate) async fn run(options: &LockArguments, output: Output) -> Outcome<Exit
     output.detail(|| format!("holding the lock {name} with token {}", lease.revision));
     let ran = supervise(&mut lease, relay, &options.command, caller, output).await;
     let released = lease.release().await;
-    let Ended { code, has_ended_leftovers } = ran?;
+    let Ended { code, has_ended_leftovers } = ran.map_err(|it| with_renewal_error(it, &lease))?;
     if has_ended_leftovers {
         output.warn("the command's background processes were stopped, because they would have run without the lock. Make it wait for them.");
     }
@@ -329,6 +329,15 @@ async fn keep_lease(lease: &mut Lease, last_seen: &mut Vec<Pid>) -> &'static str
             return reason;
         }
         last_seen.clear();
+    }
+}
+
+fn with_renewal_error(failure: Failure, lease: &Lease) -> Failure {
+    let Some(error) = &lease.renewal_error else { return failure };
+    let failure = failure.advise(format!("The last renewal failed: {error}"));
+    match &error.kind {
+        ErrorKind::NoNode(causes) => failure.advise_all(explain::unreached(causes)),
+        _ => failure,
     }
 }
 

@@ -8,9 +8,9 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::Args;
-use kvorum_client::Topology;
 use kvorum_client::watch::{Event, Watch};
-use kvorum_protocol::{BucketName, Key};
+use kvorum_client::{OperationError, Topology};
+use kvorum_protocol::{BucketName, Key, RequestError};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
@@ -114,9 +114,7 @@ async fn follow(options: &WatchArguments, output: Output) -> Outcome<ExitCode> {
     let client = connect(&options.connection, output).await?;
     options.check_origin(origin, &client.topology())?;
     let save = |watch: &Watch, journal: &mut _| options.save(watch, &client.topology(), journal);
-    let failed = |error| {
-        explain::read(&format!("watch bucket {}", options.bucket), &error, &client.topology())
-    };
+    let failed = |error| cannot_watch(&options.bucket, &error, &client.topology());
     let mut watch = client
         .bucket_named(options.bucket.clone())
         .resume_watch(options.prefix.as_bytes().to_vec(), state);
@@ -181,6 +179,17 @@ async fn follow(options: &WatchArguments, output: Output) -> Outcome<ExitCode> {
         return Err(Failure::new(ExitCode::Unknown, "interrupted before the watch had caught up"));
     }
     Ok(ExitCode::Success)
+}
+
+fn cannot_watch(bucket: &BucketName, error: &OperationError, topology: &Topology) -> Failure {
+    match error.refusal() {
+        Some(RequestError::OldNode { node }) if topology.is_down(node) => {
+            Failure::unavailable(format!(
+                "cannot watch bucket {bucket}: {node} is down, and may run a release without watches"
+            ))
+        }
+        _ => explain::read(&format!("watch bucket {bucket}"), error, topology),
+    }
 }
 
 /// A print into a full pipe keeps the watch from noticing a signal. The saved state is then older, which only repeats events.

@@ -861,8 +861,12 @@ pub(crate) mod tests {
 
     /// Three nodes that answer and reach each other.
     fn whole() -> Answers {
+        connected(3)
+    }
+
+    fn connected(nodes: u128) -> Answers {
         let answer = |id: u128| {
-            let peers = (1..=3).filter(|other| *other != id).map(|other| PeerStatus {
+            let peers = (1..=nodes).filter(|other| *other != id).map(|other| PeerStatus {
                 node: NodeId(other),
                 name: format!("n{other}"),
                 up: true,
@@ -894,7 +898,7 @@ pub(crate) mod tests {
                 }),
             )
         };
-        (1..=3).map(answer).collect()
+        (1..=nodes).map(answer).collect()
     }
 
     fn cut(answers: &mut Answers, one: u128, other: u128) {
@@ -906,6 +910,19 @@ pub(crate) mod tests {
         let (operation, kind) = (OperationId(1), ErrorKind::NoAnswer);
         let error = OperationError { operation, attempts: 0, retried: false, kind };
         answers.insert(NodeId(node), Err(error));
+    }
+
+    #[test]
+    fn the_smaller_side_of_a_split_is_a_minority() {
+        let mut answers = connected(5);
+        for (one, other) in [4, 5].into_iter().flat_map(|one| [(one, 1), (one, 2), (one, 3)]) {
+            cut(&mut answers, one, other);
+        }
+        let statuses = Vec::from_iter(answers.iter().map(|(id, it)| (*id, it.clone().ok())));
+        let minority = statuses.iter().filter(|(_, status)| {
+            crate::connect::reports::is_in_minority(status.as_ref().unwrap(), &statuses)
+        });
+        assert_eq!(Vec::from_iter(minority.map(|(node, _)| node.0)), [4, 5]);
     }
 
     #[test]

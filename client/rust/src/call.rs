@@ -482,8 +482,13 @@ impl CallState {
 
     fn verdict(self) -> OperationError {
         let attempts = self.attempts.made();
+        let is_revoked = self.unreachable.iter().any(|(_, cause)| cause.is_revoked_certificate());
         let kind = match self.attempts.verdict(ErrorKind::NoNode(Vec::new())) {
             ErrorKind::NoNode(_) => ErrorKind::NoNode(self.unreachable),
+            // A node that is cut off may have missed the revocation, and reports only that it reaches no others.
+            ErrorKind::Answered { error: RequestError::Unavailable { .. }, .. } if is_revoked => {
+                ErrorKind::NoNode(self.unreachable)
+            }
             kind => kind,
         };
         let retried = self.call.is_retry && self.call.is_write;

@@ -231,10 +231,14 @@ impl Changes {
 
     /// Whether to give up after this error of a poll or a read.
     ///
-    /// A node with a new disk reports the members that it has not met yet as old. So that error is permanent only until a poll succeeds.
+    /// A node with a new disk reports the members that it has not met yet as old. So that error is permanent only for a member that
+    /// is up, and only until a poll succeeds.
     pub fn is_ended_by(&self, error: &OperationError) -> bool {
         match error.refusal() {
-            Some(RequestError::OldNode { .. }) => !self.shared.is_supported.load(Ordering::Relaxed),
+            Some(RequestError::OldNode { node }) => {
+                !self.shared.is_supported.load(Ordering::Relaxed)
+                    && !self.shared.bucket.client.topology().is_down(node)
+            }
             _ => error.is_permanent(),
         }
     }

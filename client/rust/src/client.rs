@@ -742,6 +742,11 @@ impl Topology {
             .is_some_and(|it| it.rule == kvorum_protocol::MergeRule::Consensus)
     }
 
+    /// Whether the node with this name is a member, and is down.
+    pub fn is_down(&self, name: &str) -> bool {
+        self.nodes.iter().any(|node| node.name == name && !node.up)
+    }
+
     /// Where a key of a bucket is stored; `None` when the bucket is unknown.
     pub fn place_of(&self, bucket: &BucketName, key: &Key) -> Option<Place> {
         let class = self.buckets.get(&bucket.plain())?.class;

@@ -97,6 +97,11 @@ impl ConnectError {
     pub fn is_unchecked_token(&self) -> bool {
         matches!(self, ConnectError::Refused(error) if lacks_majority(error))
     }
+
+    /// Whether the client's certificate is revoked. Its other faults may pass: a node's clock may be wrong, or it may lack a new CA.
+    pub(crate) fn is_revoked_certificate(&self) -> bool {
+        matches!(self, ConnectError::OwnCertificate { fault: CertificateFault::Revoked })
+    }
 }
 
 /// A greeting waits for other nodes only if its token is unknown.
@@ -254,9 +259,7 @@ impl OperationError {
         };
         let refuses_for_good = |cause: &ConnectError| match cause {
             ConnectError::Refused(error) => is_final(error),
-            // Other faults may pass: a node's clock may be wrong, or it may not have a new CA yet.
-            ConnectError::OwnCertificate { fault } => *fault == CertificateFault::Revoked,
-            _ => false,
+            cause => cause.is_revoked_certificate(),
         };
         match &self.kind {
             ErrorKind::NoNode(causes) => causes.iter().any(|(_, cause)| refuses_for_good(cause)),

@@ -1,8 +1,9 @@
-//! Cluster time: one wrong clock neither hides nor loses values, and is reported.
+//! Cluster time: one wrong clock neither hides nor loses values, and is reported. Leases outlast wrong clocks and a hung disk.
 
 use std::sync::Arc;
 
 use kvorum_node::engine::{EngineOptions, Input};
+use kvorum_node::limits;
 use kvorum_node::peer_message::PeerMessage;
 use kvorum_protocol::message::{List, MergeRule, Request, RequestError, RequestOptions, Response};
 use kvorum_protocol::{Key, OperationId, Replaces};
@@ -210,13 +211,18 @@ fn settle_without_clocks(cluster: &mut Cluster) {
 
 const LEASE_MS: u64 = 15_000;
 
-/// Tries to take a lease through a node, and returns the answer.
-fn take_lease(cluster: &mut Cluster, node: usize, holder: &str) -> Response {
+fn lease_request(cluster: &mut Cluster, holder: &str) -> Request {
     cluster.wait_ms(1);
     let mut take = cluster.put_request(&key("lock"), holder, Replaces::Nothing);
     take.options.operation = OperationId(u128::from(cluster.now.wall_ms * 1_000));
     take.ttl_ms = Some(LEASE_MS);
-    let request_id = cluster.ask(node, Request::Put(take));
+    Request::Put(take)
+}
+
+/// Tries to take a lease through a node, and returns the answer.
+fn take_lease(cluster: &mut Cluster, node: usize, holder: &str) -> Response {
+    let request = lease_request(cluster, holder);
+    let request_id = cluster.ask(node, request);
     settle_without_clocks(cluster);
     cluster.reply(request_id).cloned().expect("an answer")
 }
@@ -244,4 +250,46 @@ fn a_node_that_starts_with_a_slow_clock_does_not_shorten_a_lease() {
     put_done(take_lease(&mut cluster, node, "holder"));
     cluster.pass_ms(LEASE_MS - 3_000);
     assert_eq!(values(&cluster.get(node, &key("lock"))), ["holder"]);
+}
+
+#[test]
+fn two_wrong_clocks_of_five_end_no_lease_although_only_three_are_known() {
+    for wrong_ms in [HOUR_MS, -30_000] {
+        let mut cluster = cluster_of(5, MergeRule::Consensus);
+        let owners = cluster.owners(&key("lock"));
+        for node in (0..5).filter(|node| !owners.contains(node)) {
+            cluster.kill(node);
+        }
+        if wrong_ms > 0 {
+            put_done(take_lease(&mut cluster, owners[0], "holder"));
+        }
+        for &node in &owners[..2] {
+            cluster.kill(node);
+            cluster.nodes[node].ahead_ms = wrong_ms;
+        }
+        owners[..2].iter().for_each(|node| cluster.restart(*node));
+        cluster.settle();
+        if wrong_ms < 0 {
+            put_done(take_lease(&mut cluster, owners[0], "holder"));
+        }
+        assert_eq!(values(&cluster.get(owners[0], &key("lock"))), ["holder"], "{wrong_ms}");
+        owners.iter().for_each(|node| cluster.nodes[*node].ahead_ms = 0);
+        cluster.pass_ms(LEASE_MS - 3_000);
+        assert_eq!(values(&cluster.get(owners[2], &key("lock"))), ["holder"], "{wrong_ms}");
+    }
+}
+
+#[test]
+fn a_lease_is_taken_although_the_disk_of_its_first_owner_hangs() {
+    for asked in 0..3 {
+        let mut cluster = cluster_of(3, MergeRule::Consensus);
+        let owners = cluster.owners(&key("lock"));
+        cluster.nodes[owners[0]].holds_syncs = true;
+        let request = lease_request(&mut cluster, "holder");
+        let request_id = cluster.ask(owners[asked], request);
+        cluster.settle();
+        cluster.pass_ms(limits::OWN_VOTE_PATIENCE_MS);
+        put_done(cluster.reply(request_id).cloned().expect("an answer before the deadline"));
+        assert_eq!(values(&cluster.get(owners[1], &key("lock"))), ["holder"]);
+    }
 }

@@ -30,6 +30,8 @@ pub(super) struct Lease {
     sent: Duration,
     /// The bucket's versioning at that write.
     pub(super) versioning: Option<Versioning>,
+    /// Why the last attempt to renew the lease has failed, if it has.
+    pub(super) renewal_error: Option<OperationError>,
     /// A write may have been applied since the key was last seen with another holder.
     pub(super) may_be_taken: bool,
 }
@@ -51,6 +53,7 @@ impl Lease {
             revision: 0,
             sent: since_boot(),
             versioning: None,
+            renewal_error: None,
             may_be_taken: false,
         }
     }
@@ -125,7 +128,8 @@ impl Lease {
     /// Retries until the lease is renewed. Returns false if it has ended.
     async fn renew(&mut self) -> bool {
         let mut revision = self.revision;
-        while self.write(revision).await.is_err() {
+        while let Err(error) = self.write(revision).await {
+            self.renewal_error = Some(error).filter(|it| it.failed_at_revision().is_none());
             match self.read().await {
                 Ok((Some(holder), current)) if holder == self.holder => revision = current,
                 Ok(_) => return false,
@@ -133,6 +137,7 @@ impl Lease {
             }
             sleep(POLL.min(self.ttl / 20)).await;
         }
+        self.renewal_error = None;
         true
     }
 

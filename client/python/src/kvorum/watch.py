@@ -357,7 +357,8 @@ class Feed:
     def _is_ended_by(self, error: errors.KvorumError) -> bool:
         # A node with a new disk reports the members that it has not met yet as old.
         if isinstance(error, errors.OldNode):
-            return not self._is_supported
+            is_down = any(node.name == error.node and not node.up for node in self._core.topology.nodes.values())
+            return not self._is_supported and not is_down
         return isinstance(error.refusal if isinstance(error, errors.ConnectError) else error, _PERMANENT)
 
 

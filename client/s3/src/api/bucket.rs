@@ -70,7 +70,13 @@ pub(super) async fn create_bucket(
             stored.public = public;
             stored.tagging = tagging.clone();
         };
-        catalog.configure(&bucket, change).await?;
+        catalog.configure(&bucket, change).await.map_err(|mut error| {
+            let cause = error.message().unwrap_or_default().to_owned();
+            error.set_message(format!(
+                "The bucket was created, but may lack its ACL and tags. Set them with PutBucketAcl and PutBucketTagging. {cause}"
+            ));
+            error
+        })?;
     }
     Ok(dto::CreateBucketOutput { location: Some(format!("/{name}")) })
 }

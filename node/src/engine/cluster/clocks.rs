@@ -20,7 +20,8 @@
 //! - Suspending the host stops the monotonic clock, which looks like a jump of the wall clock. The node polls its peers at once, but uses
 //!   the time from before the suspension until they reply.
 //!
-//! Neither case destroys data: an expired value is removed only after it has expired by every owner's own clock.
+//! Neither case destroys data: an expired value is removed only after it has expired by every owner's own clock. A `consensus` bucket
+//! removes it at the next read, so it uses [`Clocks::bounds_ms`] instead of the median.
 
 use std::collections::BTreeMap;
 
@@ -167,6 +168,17 @@ impl Clocks {
         wall_ms(now, unless_near(self.own_ms, self.middle(self.own_ms).1))
     }
 
+    /// The earliest and the latest time that it may be, if fewer than half of the clocks of all `members` are wrong.
+    ///
+    /// The wrong ones may be most of those that are known, as when a machine with several nodes starts while another is down. Each unknown
+    /// clock therefore widens the range by one known clock. With all clocks known, these are [`Clocks::time`] and [`Clocks::written_ms`].
+    pub(crate) fn bounds_ms(&self, now: Now, members: usize) -> (u64, u64) {
+        let last = self.known();
+        let half = members.max(last + 1) / 2;
+        let time_at = |place| wall_ms(now, unless_near(self.own_ms, self.at(place, self.own_ms)));
+        (time_at(last.saturating_sub(half)), time_at(last.min(half)))
+    }
+
     /// The timestamp for a last-write-wins write: the plausible time that is closest to the local clock.
     pub(crate) fn stamp_ms(&self, now: Now) -> u64 {
         wall_ms(now, self.own_ms - self.off_ms())
@@ -195,17 +207,18 @@ impl Clocks {
 
     /// The lower and upper median of all clocks, including `own_ms`. They are equal for an odd number of clocks.
     fn middle(&self, own_ms: i64) -> (i64, i64) {
-        if Planted::OwnClockTrusted.is_armed(self.planted) {
-            return (own_ms, own_ms);
-        }
         let others = self.others_ms.len();
-        // The element at `place` if `own_ms` were inserted into the sorted list.
-        let at = |place: usize| {
-            let below = place.checked_sub(1).and_then(|place| self.others_ms.get(place));
-            let above = self.others_ms.get(place);
-            own_ms.clamp(*below.unwrap_or(&i64::MIN), *above.unwrap_or(&i64::MAX))
-        };
-        (at(others / 2), at(others.div_ceil(2)))
+        (self.at(others / 2, own_ms), self.at(others.div_ceil(2), own_ms))
+    }
+
+    /// The clock at `place` if `own_ms` were inserted into the sorted list of the others.
+    fn at(&self, place: usize, own_ms: i64) -> i64 {
+        if Planted::OwnClockTrusted.is_armed(self.planted) {
+            return own_ms;
+        }
+        let below = place.checked_sub(1).and_then(|place| self.others_ms.get(place));
+        let above = self.others_ms.get(place);
+        own_ms.clamp(*below.unwrap_or(&i64::MIN), *above.unwrap_or(&i64::MAX))
     }
 }
 
@@ -247,6 +260,24 @@ mod tests {
             assert!(clocks.receive(at(0, own_ms), node, token, at(0, *other_ms).wall_ms));
         }
         clocks
+    }
+
+    #[test]
+    fn the_bounds_contain_the_true_time_whichever_majority_is_known() {
+        for members in 3..8 {
+            let most_wrong = (members - 1) / 2;
+            for known in members / 2 + 1..=members {
+                for (wrong, wrong_ms) in (0..=most_wrong).flat_map(|it| [(it, 9_000), (it, -9_000)])
+                {
+                    let mut all = vec![0; known];
+                    all[..wrong].fill(wrong_ms);
+                    let now = at(0, all[0]);
+                    let (earliest, latest) = clocks(all[0], &all[1..]).bounds_ms(now, members);
+                    assert!((earliest..=latest).contains(&WALL_MS), "{all:?} of {members}");
+                    assert!(known < members || earliest == latest, "{all:?} of {members}");
+                }
+            }
+        }
     }
 
     #[test]

@@ -333,8 +333,12 @@ impl RequestContext<'_> {
             return Err(invalid(ArgumentKind::Expired));
         }
         let ttl_ms = ttl_ms.or(settings.ttl_ms).filter(|ttl_ms| *ttl_ms > 0);
-        let after_ttl =
-            || ttl_ms.map(|ttl_ms| self.clocks.written_ms(self.now).saturating_add(ttl_ms));
+        let start_ms = || match settings.rule {
+            // A lease must not end early, even if most of the known clocks are slow.
+            MergeRule::Consensus => self.clocks.bounds_ms(self.now, self.view.members.len()).1,
+            _ => self.clocks.written_ms(self.now),
+        };
+        let after_ttl = || ttl_ms.map(|ttl_ms| start_ms().saturating_add(ttl_ms));
         Ok(expires_at_ms.or_else(after_ttl))
     }
 

@@ -18,7 +18,8 @@
 //!
 //! **The coordinator votes first, and every majority includes it.** An owner that votes and then loses its disk rebuilds from all other
 //! owners. It may read the remaining voters before they vote, but the coordinator already has the record. If the coordinator loses the
-//! record as well, by a crash or by corruption, its round ends without a result.
+//! record as well, by a crash or by corruption, its round ends without a result. So does a round in which only its own vote is late, and
+//! another owner takes over.
 //!
 //! **Settings.** Owners refuse a coordinator whose settings of the bucket are outdated, and it restarts the request once it has caught up.
 //! That alone would not do: the coordinator applies a write first, and anti-entropy would spread it. Hence the confirmation. A write from
@@ -228,8 +229,9 @@ impl Paxos {
             true => wall_ms,
             false => turn.clocks.written_ms(turn.now),
         };
-        // Until a peer has told it the time, this node's clock may be the one that is fast. It must then delete nothing as expired.
-        let wall_ms = if turn.clocks.is_unconfirmed() { 0 } else { wall_ms };
+        // Only what has certainly expired is deleted. Until a peer has told it the time, this node's clock may be the one that is fast.
+        let (earliest_ms, _) = turn.clocks.bounds_ms(turn.now, turn.view.members.len());
+        let wall_ms = if turn.clocks.is_unconfirmed() { 0 } else { wall_ms.min(earliest_ms) };
         let proposal = || {
             Box::new(Proposal {
                 won,
@@ -328,7 +330,13 @@ impl Paxos {
             voters.extend(self.votes.failures().iter().map(|it| it.node).take(fallbacks.len()));
         }
         let has_own = voters.contains(&turn.me) || Planted::OwnVoteSkipped.is_armed(turn.planted);
-        if !(has_own && self.place.is_majority(turn.planted, |node| voters.contains(&node))) {
+        let is_majority = self.place.is_majority(turn.planted, |node| voters.contains(&node));
+        if !(has_own && is_majority) {
+            if is_majority {
+                // Only the local disk is late. If it hangs, the other owners can decide without this one.
+                let patience_ns = turn.now.after_ms(limits::OWN_VOTE_PATIENCE_MS);
+                turn.wake_at(patience_ns.min(self.deadline_ns));
+            }
             if self.is_possible(turn) {
                 return None;
             }
@@ -576,7 +584,8 @@ impl Paxos {
     }
 
     pub(super) fn on_deadline(&mut self, turn: &mut Turn<'_>) -> Option<Ended> {
-        if turn.now.mono_ns < self.deadline_ns {
+        let is_in_time = turn.now.mono_ns < self.deadline_ns;
+        if is_in_time && !matches!(self.phase, Phase::Voting { .. }) {
             return self.step(turn);
         }
         self.votes.expire();
