@@ -469,8 +469,15 @@ def test_a_few_wrong_answers_for_a_listed_file_are_no_damage(site, store, answer
     ],
 )
 def test_a_mistyped_setting_is_named(site, store, name, value):
-    assert name.encode() in site.run(KV, "backup", "create", "s3://backups/kv", exits=2, **{name: value}).stderr
+    refused = site.run(KV, "backup", "create", "s3://backups/kv", exits=2, NO_PROXY="", **{name: value})
+    assert name.encode() in refused.stderr
     assert not store.files
+
+
+def test_a_proxy_counts_only_if_the_store_is_not_excluded_from_it(site, store):
+    hidden = {"HTTP_PROXY": "", "http_proxy": "http://127.0.0.1:1", "ALL_PROXY": ""}
+    site.kv("backup", "create", "s3://backups/kv", exits=2, NO_PROXY="", **hidden)
+    site.kv("backup", "create", "s3://backups/kv", NO_PROXY="127.0.0.1", HTTP_PROXY="socks://127.0.0.1:1")
 
 
 def test_a_listing_that_does_not_advance_is_reported(site, store, monkeypatch):

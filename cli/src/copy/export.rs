@@ -594,7 +594,8 @@ impl Write for Destination {
         match self {
             Destination::Stdout => io::stdout().write(bytes),
             Destination::Stream(file) => file.write(bytes),
-            Destination::File(file, _) => file.write(bytes),
+            // The temporary file's own `write` would hide the error's number behind its path.
+            Destination::File(file, _) => file.as_file().write(bytes),
         }
     }
 

@@ -155,11 +155,7 @@ async fn follow(options: &WatchArguments, output: Output) -> Outcome<ExitCode> {
         }
         // Saving many keys takes at most a tenth of the time.
         due = began + SAVE_EVERY.max(began.elapsed() * 10);
-        let silent = watch.silent_owners();
-        if let Some(silent) = silent.as_ref().filter(|_| !has_warned_of_silence) {
-            output.warn(&explain::silent_owners(&silent.nodes, &client.topology()));
-        }
-        has_warned_of_silence = silent.is_some();
+        warn_of_silence(&watch, &client.topology(), &mut has_warned_of_silence, output);
         failing_since = match (watch.error(), failing_since) {
             (Some(error), Some(since))
                 if options.once && since.elapsed() > options.connection.timeout =>
@@ -179,6 +175,15 @@ async fn follow(options: &WatchArguments, output: Output) -> Outcome<ExitCode> {
         return Err(Failure::new(ExitCode::Unknown, "interrupted before the watch had caught up"));
     }
     Ok(ExitCode::Success)
+}
+
+/// Warns once each time that too many owners fall silent.
+fn warn_of_silence(watch: &Watch, topology: &Topology, has_warned: &mut bool, output: Output) {
+    let silent = watch.silent_owners();
+    if let Some(silent) = silent.as_ref().filter(|_| !*has_warned) {
+        output.warn(&explain::silent_owners(&silent.nodes, topology));
+    }
+    *has_warned = silent.is_some();
 }
 
 fn cannot_watch(bucket: &BucketName, error: &OperationError, topology: &Topology) -> Failure {

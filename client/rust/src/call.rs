@@ -485,6 +485,8 @@ impl CallState {
         let is_revoked = self.unreachable.iter().any(|(_, cause)| cause.is_revoked_certificate());
         let kind = match self.attempts.verdict(ErrorKind::NoNode(Vec::new())) {
             ErrorKind::NoNode(_) => ErrorKind::NoNode(self.unreachable),
+            // A node closes the connections of a certificate when it is revoked.
+            ErrorKind::NoAnswer if is_revoked => ErrorKind::NoNode(self.unreachable),
             // A node that is cut off may have missed the revocation, and reports only that it reaches no others.
             ErrorKind::Answered { error: RequestError::Unavailable { .. }, .. } if is_revoked => {
                 ErrorKind::NoNode(self.unreachable)

@@ -162,7 +162,7 @@ pub struct Changes {
     _polling: JoinSet<()>,
 }
 
-/// Nodes that do not answer polls, and leave some keys with fewer than W owners that do. The nodes may be up, and out of reach only for this
+/// Nodes that do not answer polls, and leave some keys with too few owners that do. The nodes may be up, and out of reach only for this
 /// client. Changes of those keys may then be reported only when the nodes answer again.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
@@ -323,15 +323,16 @@ impl Shared {
 }
 
 /// Whether a partition of the bucket has fewer than W owners besides the `silent` ones. A read after the last notice may then miss the write.
+/// A majority is enough too, because every read asks one.
 fn lacks_write_quorum(topology: &Topology, bucket: &BucketName, silent: &[NodeId]) -> bool {
     let Some(settings) = topology.buckets.get(&bucket.plain()) else { return false };
     topology.layout.partitions().partitions().any(|partition| {
         let Some(preference) = topology.layout.preference(settings.class, partition) else {
             return false;
         };
-        let n = preference.owners().len();
-        let w = settings.w.map_or(n / 2 + 1, |w| n.min(w.into()));
-        preference.owners().filter(|owner| !silent.contains(owner)).count() < w
+        let majority = preference.owners().len() / 2 + 1;
+        let needed = settings.w.map_or(majority, |w| majority.min(w.into()));
+        preference.owners().filter(|owner| !silent.contains(owner)).count() < needed
     })
 }
 

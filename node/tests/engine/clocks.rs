@@ -6,7 +6,7 @@ use kvorum_node::engine::{EngineOptions, Input};
 use kvorum_node::limits;
 use kvorum_node::peer_message::PeerMessage;
 use kvorum_protocol::message::{List, MergeRule, Request, RequestError, RequestOptions, Response};
-use kvorum_protocol::{Key, OperationId, Replaces};
+use kvorum_protocol::{Key, Replaces};
 
 use crate::cluster::{Cluster, Settings, bucket, error, key, node_id, put_done, values, view_of};
 
@@ -214,7 +214,7 @@ const LEASE_MS: u64 = 15_000;
 fn lease_request(cluster: &mut Cluster, holder: &str) -> Request {
     cluster.wait_ms(1);
     let mut take = cluster.put_request(&key("lock"), holder, Replaces::Nothing);
-    take.options.operation = OperationId(u128::from(cluster.now.wall_ms * 1_000));
+    take.options.operation = take.options.operation.at(cluster.now.wall_ms * 1_000);
     take.ttl_ms = Some(LEASE_MS);
     Request::Put(take)
 }
@@ -234,7 +234,7 @@ fn a_node_that_starts_with_a_fast_clock_does_not_end_a_lease() {
     let node = restart_coordinator(&mut cluster, &key("lock"), HOUR_MS);
     // A put without a TTL is decided by the node itself.
     let mut put = cluster.put_request(&key("lock"), "another", Replaces::Nothing);
-    put.options.operation = OperationId(u128::from(cluster.now.wall_ms * 1_000 + 1));
+    put.options.operation = put.options.operation.at(cluster.now.wall_ms * 1_000 + 1);
     let request_id = cluster.ask(node, Request::Put(put));
     settle_without_clocks(&mut cluster);
     let refusal = error(cluster.reply(request_id).cloned().expect("an answer"));

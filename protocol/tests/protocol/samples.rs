@@ -363,12 +363,16 @@ pub(crate) fn requests() -> Vec<Request> {
     let later =
         consensus::requests().into_iter().chain(versions::requests()).chain(watch::requests());
     requests.extend(of_uploads().into_iter().chain(change::requests()).chain(later));
-    requests.push(Request::LocalList { list: CatalogList::Buckets });
+    requests.extend([Request::LocalList { list: CatalogList::Buckets }, replacement()]);
+    requests
+}
+
+/// A restore that replaces what was read.
+fn replacement() -> Request {
     let stamped = stamped().encode();
     let restore = Operation::Restore { stamped, expires_at_ms: Some(1_900_000_000_000) };
     let Request::Update(restore) = update(restore) else { unreachable!("it is an update") };
-    requests.push(Request::Update(Update { replaces: Some(context()), ..restore }));
-    requests
+    Request::Update(Update { replaces: Some(context()), ..restore })
 }
 
 const UPLOAD: Actor = Actor(0x1111_2222_3333_4444);

@@ -4,6 +4,7 @@ use std::env;
 use std::sync::Arc;
 use std::time::Duration;
 
+use hyper_util::client::proxy::matcher::Matcher;
 use object_store::aws::{AmazonS3, AmazonS3Builder, AmazonS3ConfigKey, AwsCredentialProvider};
 use object_store::path::Path;
 use object_store::prefix::PrefixStore;
@@ -50,6 +51,9 @@ const WORDS: [&str; 6] = [
 
 /// The store's address, in the order of precedence.
 const ENDPOINTS: [&str; 3] = ["AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL", "AWS_ENDPOINT"];
+
+/// A valid address of a proxy, to which no request is sent.
+const UNUSED_PROXY: &str = "http://unused.invalid";
 
 const OTHER_URLS: [&str; 3] =
     ["AWS_ENDPOINT_URL_STS", "AWS_METADATA_ENDPOINT", "AWS_CONTAINER_CREDENTIALS_FULL_URI"];
@@ -217,8 +221,7 @@ async fn open_at(endpoint: &str, name: &str, (bucket, path): (&str, &str)) -> Ou
     }
     if excludes_all_proxies() {
         // The library applies `*` only to host names. A proxy that no request uses replaces those of the environment.
-        builder =
-            builder.with_proxy_url("http://unused.invalid").with_proxy_excludes("*,0.0.0.0/0,::/0");
+        builder = builder.with_proxy_url(UNUSED_PROXY).with_proxy_excludes("*,0.0.0.0/0,::/0");
     }
     let unusable =
         |error: Error| Failure::usage(format!("cannot open {name}: {}", root_cause(&error)));
@@ -272,28 +275,38 @@ pub(super) fn credentials_advice() -> String {
 
 /// The library would ignore a proxy whose address it cannot read, and connect to the store directly.
 fn check_proxies(endpoint: &str) -> Outcome<()> {
-    const SCHEMES: [&str; 6] = ["http", "https", "socks4", "socks4a", "socks5", "socks5h"];
-    let of_scheme = match is_plain_http(endpoint) {
-        true => ["HTTP_PROXY", "http_proxy"],
-        false => ["HTTPS_PROXY", "https_proxy"],
+    let Ok(store) = endpoint.parse::<hyper::Uri>() else { return Ok(()) };
+    let is_used = |proxy: &str, excluded: &str| {
+        Matcher::builder().all(proxy).no(excluded).build().intercept(&store).is_some()
     };
-    let by_precedence = ["AWS_PROXY_URL", of_scheme[0], of_scheme[1], "ALL_PROXY", "all_proxy"];
-    let Some(name) = by_precedence.into_iter().find(is_set) else { return Ok(()) };
-    let url = variable(name).and_then(|it| it.parse::<hyper::Uri>().ok());
-    let is_usable = url.is_some_and(|url| {
-        url.authority().is_some() && url.scheme_str().is_none_or(|it| SCHEMES.contains(&it))
-    });
-    if is_usable || excludes_all_proxies() {
-        return Ok(());
+    let mistyped = |name: &str| {
+        // The value may contain a password.
+        Failure::usage(format!("{name} is not the address of a proxy"))
+            .advise("Write it like http://proxy.example.com:3128, without a line end, or unset it.")
+    };
+    if let Some(proxy) = variable("AWS_PROXY_URL").filter(|it| !it.is_empty()) {
+        return if is_used(&proxy, "") { Ok(()) } else { Err(mistyped("AWS_PROXY_URL")) };
     }
-    // The value may contain a password.
-    Err(Failure::usage(format!("{name} is not the address of a proxy"))
-        .advise("Write it like http://proxy.example.com:3128, without a line end, or unset it."))
+    let names = match is_plain_http(endpoint) {
+        true => ["HTTP_PROXY", "http_proxy", "ALL_PROXY", "all_proxy"],
+        false => ["HTTPS_PROXY", "https_proxy", "ALL_PROXY", "all_proxy"],
+    };
+    let is_excluded = excludes_all_proxies() || !is_used(UNUSED_PROXY, &hosts_without_proxy());
+    let is_ignored =
+        names.iter().any(is_set) && !is_excluded && Matcher::from_env().intercept(&store).is_none();
+    // An empty variable hides its twin in lower case.
+    match names.into_iter().find(|name| variable(name).is_some()) {
+        Some(name) if is_ignored => Err(mistyped(name)),
+        _ => Ok(()),
+    }
+}
+
+fn hosts_without_proxy() -> String {
+    variable("NO_PROXY").or(variable("no_proxy")).unwrap_or_default()
 }
 
 fn excludes_all_proxies() -> bool {
-    let excluded = variable("NO_PROXY").or(variable("no_proxy")).unwrap_or_default();
-    excluded.split(',').any(|it| it.trim() == "*") && !is_set(&"AWS_PROXY_URL")
+    hosts_without_proxy().split(',').any(|it| it.trim() == "*") && !is_set(&"AWS_PROXY_URL")
 }
 
 /// The library pastes the bucket into each URL, where a `?` or `#` would cut off the file's path. Ceph writes `TENANT:BUCKET`.

@@ -109,13 +109,13 @@ class Topology:
         return self.layout.place(bucket, key, settings.replication_class)
 
     def lacks_write_quorum(self, bucket: str, absent: frozenset[bytes]) -> bool:
-        """Whether some keys of a bucket have fewer than W owners besides the ``absent`` ones."""
+        """Whether some keys of a bucket have neither W owners nor a majority besides the ``absent`` ones."""
         settings = self.buckets.get(_plain(bucket))
         if settings is None or self.layout is None or not absent:
             return False
         for owners in self.layout.owners_of_partitions(settings.replication_class):
-            w = min(settings.w or len(owners) // 2 + 1, len(owners))
-            if sum(owner not in absent for owner in owners) < w:
+            majority = len(owners) // 2 + 1
+            if sum(owner not in absent for owner in owners) < min(settings.w or majority, majority):
                 return True
         return False
 

@@ -69,7 +69,9 @@ fn malformed_head() -> S3Error {
 /// Checks the head of the part that follows a delimiter, and returns the parameters of its `Content-Disposition`.
 fn disposition_of(part: &[u8]) -> S3Result<Parameters> {
     let head = &part[..find(part, b"\r\n\r\n").ok_or_else(malformed_head)?];
-    let head = str::from_utf8(head).map_err(|_| malformed_head())?;
+    let head = str::from_utf8(head).map_err(|_| {
+        s3_error!(MalformedPOSTRequest, "A part's headers, with the file's name, must be UTF-8.")
+    })?;
     let unfolded = head.replace("\r\n ", " ").replace("\r\n\t", " ");
     let mut lines = unfolded.split("\r\n");
     // If the delimiter's line continues, it is content.
