@@ -5,7 +5,9 @@ use std::sync::Arc;
 use kvorum_node::engine::{EngineOptions, Input};
 use kvorum_node::limits;
 use kvorum_node::peer_message::PeerMessage;
-use kvorum_protocol::message::{List, MergeRule, Request, RequestError, RequestOptions, Response};
+use kvorum_protocol::message::{
+    ChangeStep, List, MergeRule, Request, RequestError, RequestOptions, Response,
+};
 use kvorum_protocol::{Key, Replaces};
 
 use crate::cluster::{Cluster, Settings, bucket, error, key, node_id, put_done, values, view_of};
@@ -209,6 +211,14 @@ fn settle_without_clocks(cluster: &mut Cluster) {
     }
 }
 
+fn consensus_cluster(nodes: usize) -> Cluster {
+    let mut cluster = cluster_of(nodes, MergeRule::Consensus);
+    cluster.order(0, ChangeStep::AllowConsensus);
+    cluster.pass_until(Cluster::rests);
+    cluster.pass_ms(ASK_EVERY_MS);
+    cluster
+}
+
 const LEASE_MS: u64 = 15_000;
 
 fn lease_request(cluster: &mut Cluster, holder: &str) -> Request {
@@ -229,7 +239,7 @@ fn take_lease(cluster: &mut Cluster, node: usize, holder: &str) -> Response {
 
 #[test]
 fn a_node_that_starts_with_a_fast_clock_does_not_end_a_lease() {
-    let mut cluster = cluster_of(3, MergeRule::Consensus);
+    let mut cluster = consensus_cluster(3);
     put_done(take_lease(&mut cluster, 0, "holder"));
     let node = restart_coordinator(&mut cluster, &key("lock"), HOUR_MS);
     // A put without a TTL is decided by the node itself.
@@ -245,7 +255,7 @@ fn a_node_that_starts_with_a_fast_clock_does_not_end_a_lease() {
 
 #[test]
 fn a_node_that_starts_with_a_slow_clock_does_not_shorten_a_lease() {
-    let mut cluster = cluster_of(3, MergeRule::Consensus);
+    let mut cluster = consensus_cluster(3);
     let node = restart_coordinator(&mut cluster, &key("lock"), -30_000);
     put_done(take_lease(&mut cluster, node, "holder"));
     cluster.pass_ms(LEASE_MS - 3_000);
@@ -255,7 +265,7 @@ fn a_node_that_starts_with_a_slow_clock_does_not_shorten_a_lease() {
 #[test]
 fn two_wrong_clocks_of_five_end_no_lease_although_only_three_are_known() {
     for wrong_ms in [HOUR_MS, -30_000] {
-        let mut cluster = cluster_of(5, MergeRule::Consensus);
+        let mut cluster = consensus_cluster(5);
         let owners = cluster.owners(&key("lock"));
         for node in (0..5).filter(|node| !owners.contains(node)) {
             cluster.kill(node);
@@ -282,7 +292,7 @@ fn two_wrong_clocks_of_five_end_no_lease_although_only_three_are_known() {
 #[test]
 fn a_lease_is_taken_although_the_disk_of_its_first_owner_hangs() {
     for asked in 0..3 {
-        let mut cluster = cluster_of(3, MergeRule::Consensus);
+        let mut cluster = consensus_cluster(3);
         let owners = cluster.owners(&key("lock"));
         cluster.nodes[owners[0]].holds_syncs = true;
         let request = lease_request(&mut cluster, "holder");

@@ -282,7 +282,7 @@ fn check_proxies(endpoint: &str) -> Outcome<()> {
     let mistyped = |name: &str| {
         // The value may contain a password.
         Failure::usage(format!("{name} is not the address of a proxy"))
-            .advise("Write it like http://proxy.example.com:3128, without a line end, or unset it.")
+            .advise("Write it like http://proxy.example.com:3128, without a line end, and percent-encode a password. Or unset it.")
     };
     if let Some(proxy) = variable("AWS_PROXY_URL").filter(|it| !it.is_empty()) {
         return if is_used(&proxy, "") { Ok(()) } else { Err(mistyped("AWS_PROXY_URL")) };
