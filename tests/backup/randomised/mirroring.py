@@ -64,8 +64,9 @@ def check_target(world, exit_code):
         for key in {*bucket.keys, *found[name].keys}:
             source, copied = bucket.keys.get(key, []), found[name].keys.get(key, [])
             model.check_mirrored(source, before.keys.get(key, []), copied, world.are_copies_current)
-            # After a restore, a key can have the same value in two versions, and each needs its copy.
-            is_complete &= Counter(it.size for it in source) <= Counter(it.size for it in copied if not it.is_lost)
+            # After a restore, a key can have the same value in two versions, and each needs its copy. The null
+            # version is not the copy of one with an id, nor the reverse.
+            is_complete &= Counter(it.intact() for it in source) <= Counter(copied)
         if name != SIBLINGS:
             equal_soon(
                 lambda name=name: world.target.read_configuration(name), bucket.configuration, "it is not mirrored"
