@@ -128,8 +128,7 @@ async fn a_request_sent_just_before_its_deadline_does_not_report_silence() {
     let waited = connection.ask(&request(), PATIENCE + SILENCE / 2).await;
     assert_eq!(waited, Err(NoAnswer::TimedOut), "it listened for {:?} only", SILENCE / 2);
     while let Some(outcome) = first.join_next().await {
-        // On a busy machine, one of these may be sent late too.
-        assert!(matches!(outcome.expect("no panic"), Err(NoAnswer::Silent | NoAnswer::TimedOut)));
+        assert_eq!(outcome.expect("no panic"), Err(NoAnswer::Silent));
     }
 }
 
