@@ -16,14 +16,18 @@ def readiness(node):
         return refused.read()
 
 
-def test_a_hung_disk_is_reported(cluster):
-    site = cluster(3)
+def hang_disk_of_n3(site):
     os.kill(site.nodes["n3"]["pid"], signal.SIGTERM)
     until(lambda: site.has_ended("n3"))
     process = site.start_by_hand("n3")
     site.callback(process.kill)
     site.eventually("status")
     print(json.dumps({"sync_us": 600_000_000, "is_full": False, "clock_ms": 0}), file=process.stdin, flush=True)
+
+
+def test_a_hung_disk_is_reported(cluster):
+    site = cluster(3)
+    hang_disk_of_n3(site)
 
     def is_hung():
         site.kv("put", "key", "value")
@@ -39,15 +43,10 @@ def test_a_hung_disk_is_reported(cluster):
     assert failure.startswith("n3 has restarted meanwhile, or has not synced")
 
 
-def test_consensus_writes_go_on_beside_a_hung_disk(cluster):
+def test_consensus_writes_continue_beside_a_hung_disk(cluster):
     site = cluster(3)
     site.kv("bucket", "create", "locks", "--rule", "consensus")
-    os.kill(site.nodes["n3"]["pid"], signal.SIGTERM)
-    until(lambda: site.has_ended("n3"))
-    process = site.start_by_hand("n3")
-    site.callback(process.kill)
-    site.eventually("status")
-    print(json.dumps({"sync_us": 600_000_000, "is_full": False, "clock_ms": 0}), file=process.stdin, flush=True)
+    hang_disk_of_n3(site)
     keys = [f"job{number}" for number in range(40)]
     first_at_n3 = [key for key in keys if site.doc("ring", "where", key, "-b", "locks")["owners"][0]["name"] == "n3"]
     assert first_at_n3

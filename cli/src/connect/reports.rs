@@ -83,9 +83,8 @@ pub(crate) async fn values_at_risk(
 
 /// Whether a node reaches none of the other nodes that have answered. It may then have writes with W = 1 that no quorum read finds.
 pub(crate) fn is_cut_off(status: &StatusDone, statuses: &[(NodeId, Option<StatusDone>)]) -> bool {
-    let has_answered = |node| statuses.iter().any(|(other, it)| *other == node && it.is_some());
-    let running = Vec::from_iter(status.peers.iter().filter(|peer| has_answered(peer.node)));
-    !running.is_empty() && running.iter().all(|peer| !peer.up)
+    let (reached, unreached) = count_running_peers(status, statuses);
+    reached == 0 && unreached > 0
 }
 
 /// Whether a node reaches no more than half of the nodes that have answered, itself included. A split may leave it a few peers.
@@ -93,10 +92,19 @@ pub(crate) fn is_in_minority(
     status: &StatusDone,
     statuses: &[(NodeId, Option<StatusDone>)],
 ) -> bool {
+    let (reached, unreached) = count_running_peers(status, statuses);
+    unreached > reached
+}
+
+/// Of the other nodes that have answered: how many a node reaches, and how many it does not.
+fn count_running_peers(
+    status: &StatusDone,
+    statuses: &[(NodeId, Option<StatusDone>)],
+) -> (usize, usize) {
     let has_answered = |node| statuses.iter().any(|(other, it)| *other == node && it.is_some());
     let running = status.peers.iter().filter(|peer| has_answered(peer.node));
     let (reached, unreached): (Vec<_>, Vec<_>) = running.partition(|peer| peer.up);
-    unreached.len() > reached.len()
+    (reached.len(), unreached.len())
 }
 
 /// Whether a node has records that it has not compared with a peer since the two reconnected. A write with W = 1 may have no hint.

@@ -50,7 +50,7 @@ struct CheckingClient(HttpClient);
 impl HttpService for CheckingClient {
     async fn call(&self, request: HttpRequest) -> Result<HttpResponse, HttpError> {
         let is_listing = request.uri().query().is_some_and(|query| query.contains("list-type="));
-        let token = continuation_token(request.uri());
+        let token = if is_listing { continuation_token(request.uri()) } else { None };
         // A request for credentials is not signed.
         let is_read =
             request.method() == Method::GET && request.headers().contains_key("x-amz-date");

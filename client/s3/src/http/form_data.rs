@@ -197,7 +197,7 @@ mod tests {
     const FORM: &str = "--b\r\nContent-Disposition: form-data; name=\"Key\"\r\n\r\na/${filename}\r\n\
         --b\r\nContent-Disposition: form-data; name=file; filename=\"C:\\x;y.txt\"\r\n\r\nhello\r\n--b--\r\n";
 
-    /// The name and the bytes of the file, whose part goes on with `rest` after `name="file"`. `None` if the form is refused.
+    /// The name and the bytes of the file, whose part continues with `rest` after `name="file"`. `None` if the form is refused.
     fn file(rest: &str) -> Option<(Option<String>, Bytes)> {
         let body =
             format!("--b\r\nContent-Disposition: form-data; name=\"file\"{rest}\r\n--b--\r\n");
