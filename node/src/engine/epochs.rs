@@ -408,7 +408,7 @@ impl Engine {
 
     fn follow_view(&mut self, now: Now, may_have_other_peers: bool) {
         let members = &self.view.members;
-        self.clocks.keep(|node| members.iter().any(|member| member.id == node));
+        self.clocks.keep(members.len(), |node| members.iter().any(|member| member.id == node));
         self.anti_entropy.forget_shared();
         if may_have_other_peers && self.anti_entropy.is_behind_any() {
             self.fall_behind(now);

@@ -210,7 +210,7 @@ impl Driver {
             inbox::Event::Client(event) => self.take_client(now, event),
             inbox::Event::Worker(WorkerReport::Done(done)) => {
                 self.parts.workers.retry();
-                self.parts.shard.complete(self.parts.engine.time(now), done);
+                self.parts.shard.complete(self.parts.engine.store_time(now), done);
             }
             inbox::Event::Worker(WorkerReport::Died(worker))
             | inbox::Event::Bulk(WorkerReport::Died(worker)) => {
@@ -485,7 +485,7 @@ impl Driver {
             self.parts.engine.handle(now, Input::Tick);
         }
         if self.parts.shard.next_deadline().is_some_and(|due| due <= now.mono_ns) {
-            self.parts.shard.tick(self.parts.engine.time(now));
+            self.parts.shard.tick(self.parts.engine.store_time(now));
         }
         if self.parts.membership.next_deadline().is_some_and(|due| due <= now.mono_ns) {
             self.parts.membership.tick(now.mono_ns);
@@ -620,7 +620,7 @@ impl Driver {
             Effect::Send { to, frame } => self.send(now, to, &frame),
             Effect::Store(request) => {
                 let Parts { workers, shard, engine, .. } = &mut self.parts;
-                workers.submit(shard, engine.time(now), request);
+                workers.submit(shard, engine.store_time(now), request);
             }
             Effect::Keep(kept) => {
                 self.parts.epoch_saver.save(kept.clone());
@@ -628,7 +628,9 @@ impl Driver {
             }
             Effect::Adopted(epoch) => self.adopted(&epoch),
             Effect::Catalog(catalog) => self.adopted_catalog(catalog),
-            Effect::KeepUp(upkeep) => self.parts.shard.keep_up(self.parts.engine.time(now), upkeep),
+            Effect::KeepUp(upkeep) => {
+                self.parts.shard.keep_up(self.parts.engine.store_time(now), upkeep)
+            }
         }
     }
 
@@ -808,7 +810,7 @@ impl Driver {
             stopping.done = true;
         } else if !stopping.closing_store && self.parts.engine.stats().requests == 0 {
             stopping.closing_store = true;
-            self.parts.shard.begin_close(self.parts.engine.time(now));
+            self.parts.shard.begin_close(self.parts.engine.store_time(now));
         }
     }
 

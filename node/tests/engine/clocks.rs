@@ -6,7 +6,7 @@ use kvorum_node::engine::{EngineOptions, Input};
 use kvorum_node::limits;
 use kvorum_node::peer_message::PeerMessage;
 use kvorum_protocol::message::{
-    ChangeStep, List, MergeRule, Request, RequestError, RequestOptions, Response,
+    ChangeStep, GetState, List, MergeRule, Request, RequestError, RequestOptions, Response,
 };
 use kvorum_protocol::{Key, Replaces};
 
@@ -47,7 +47,7 @@ fn listed(cluster: &mut Cluster, node: usize) -> usize {
         prefix,
         after: None,
         limit: 100,
-        partial: false,
+        partial: cluster.nodes.iter().any(|node| !node.up),
         options,
         delimiter: Default::default(),
         quorum: false,
@@ -286,6 +286,30 @@ fn two_wrong_clocks_of_five_end_no_lease_although_only_three_are_known() {
         owners.iter().for_each(|node| cluster.nodes[*node].ahead_ms = 0);
         cluster.pass_ms(LEASE_MS - 3_000);
         assert_eq!(values(&cluster.get(owners[2], &key("lock"))), ["holder"], "{wrong_ms}");
+    }
+}
+
+#[test]
+fn two_fast_clocks_of_five_hide_nothing_from_a_copy_although_only_three_are_known() {
+    let mut cluster = cluster_of(5, MergeRule::Siblings);
+    let key = key("k");
+    let owners = cluster.owners(&key);
+    put_for(&mut cluster, owners[0], &key, TTL_MS);
+    (0..5).for_each(|node| cluster.kill(node));
+    owners[..2].iter().for_each(|node| cluster.nodes[*node].ahead_ms = HOUR_MS);
+    owners.iter().for_each(|node| cluster.restart(*node));
+    cluster.pass_ms(ASK_EVERY_MS);
+    for node in owners {
+        assert_eq!(listed(&mut cluster, node), 1, "at {node}");
+        for stored in [false, true] {
+            let (bucket, options) = (bucket(), RequestOptions::new(cluster.new_operation()));
+            let get =
+                GetState { bucket, key: key.clone(), stored, options, manifests_through: None };
+            match cluster.call(node, Request::GetState(get)) {
+                Response::State(state) => assert_eq!(state.versions.len(), 1, "at {node}"),
+                other => panic!("{other:?}"),
+            }
+        }
     }
 }
 

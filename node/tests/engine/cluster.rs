@@ -279,7 +279,9 @@ impl Cluster {
                         let to = self.index_of(to);
                         self.in_flight.push(Flight { from: index, to, token, epoch, message });
                     }
-                    Effect::Store(request) => node.disk.submit(node.engine.time(now), request),
+                    Effect::Store(request) => {
+                        node.disk.submit(node.engine.store_time(now), request)
+                    }
                     Effect::FullySynced(_) => {}
                     Effect::UploadVerdict { number, verdict } => {
                         self.verdicts.insert(number, verdict);
@@ -290,7 +292,9 @@ impl Cluster {
                         node.engine.handle(now, Input::Fragments { since, to_move: held, held });
                     }
                     Effect::Catalog(_) => unreachable!("the buckets come from the view"),
-                    Effect::KeepUp(upkeep) => node.disk.keep_up(node.engine.time(now), upkeep),
+                    Effect::KeepUp(upkeep) => {
+                        node.disk.keep_up(node.engine.store_time(now), upkeep)
+                    }
                 }
                 continue;
             }
@@ -367,7 +371,7 @@ impl Cluster {
         self.now = Now { mono_ns: self.now.after_ms(ms), wall_ms: self.now.wall_ms + ms };
         for node in 0..self.nodes.len() {
             if self.nodes[node].up {
-                let now = self.nodes[node].engine.time(self.now_at(node));
+                let now = self.nodes[node].engine.store_time(self.now_at(node));
                 self.nodes[node].disk.tick(now);
                 self.tell(node, Input::Tick);
             }

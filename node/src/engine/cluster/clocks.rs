@@ -21,7 +21,8 @@
 //!   the time from before the suspension until they reply.
 //!
 //! Neither case destroys data: an expired value is removed only after it has expired by every owner's own clock. A `consensus` bucket
-//! removes it at the next read, so it uses [`Clocks::bounds_ms`] instead of the median.
+//! removes it at the next read, and a copy would lack a value that is hidden from it. So these, and listings, use [`Clocks::bounds_ms`]
+//! instead of the median.
 
 use std::collections::BTreeMap;
 
@@ -43,6 +44,8 @@ pub(crate) struct Clocks {
     /// The polling interval for each peer in a small cluster. 0 disables polling.
     every_ms: u64,
     own_ms: i64,
+    /// The number of clocks in the cluster, known or not.
+    members: usize,
     peers: BTreeMap<NodeId, PeerClock>,
     /// No poll is due before this time, in monotonic nanoseconds. It spares every input a pass over the peers.
     none_due_until_ns: u64,
@@ -61,9 +64,9 @@ struct PeerClock {
 }
 
 impl Clocks {
-    pub(crate) fn new(every_ms: u64, planted: Option<Planted>) -> Clocks {
+    pub(crate) fn new(every_ms: u64, members: usize, planted: Option<Planted>) -> Clocks {
         let (peers, others_ms) = (BTreeMap::new(), Vec::new());
-        Clocks { every_ms, own_ms: 0, peers, none_due_until_ns: 0, others_ms, planted }
+        Clocks { every_ms, own_ms: 0, members, peers, none_due_until_ns: 0, others_ms, planted }
     }
 
     /// Samples the local wall clock. If it has jumped, all peers are polled again.
@@ -130,8 +133,9 @@ impl Clocks {
         true
     }
 
-    /// Forgets the clocks of nodes that have left the cluster.
-    pub(crate) fn keep(&mut self, is_member: impl Fn(NodeId) -> bool) {
+    /// Notes the number of members, and forgets the clocks of nodes that have left the cluster.
+    pub(crate) fn keep(&mut self, members: usize, is_member: impl Fn(NodeId) -> bool) {
+        self.members = members;
         self.peers.retain(|node, _| is_member(*node));
         self.sort();
     }
@@ -150,11 +154,12 @@ impl Clocks {
         !self.peers.is_empty() && self.others_ms.is_empty()
     }
 
-    /// Whether the clocks of further `members` could not move cluster time far. That takes a majority of all clocks, whose medians agree.
-    pub(crate) fn is_settled(&self, members: usize) -> bool {
+    /// Whether the clocks of further members could not move cluster time far. That takes a majority of all clocks, whose bounds agree.
+    pub(crate) fn is_settled(&self) -> bool {
         let clocks = self.known() + 1;
-        let (low_ms, high_ms) = self.middle(self.own_ms);
-        clocks >= members || clocks > members / 2 && low_ms.abs_diff(high_ms) <= 2 * BOUND_MS
+        let (low_ms, high_ms) = self.bounds(self.own_ms);
+        let is_majority = clocks > self.members / 2;
+        clocks >= self.members || is_majority && low_ms.abs_diff(high_ms) <= 2 * BOUND_MS
     }
 
     /// Converts the local time `now` to the cluster time that decides whether a value has expired.
@@ -163,20 +168,25 @@ impl Clocks {
         Now { wall_ms: wall_ms(now, unless_near(own_ms, self.middle(own_ms).0)), ..now }
     }
 
-    /// The latest time that it may be. A new value's TTL starts then, and the times in clients' requests are checked against it.
+    /// Converts the local time `now` to the lower of [`Clocks::bounds_ms`].
+    pub(crate) fn earliest(&self, now: Now) -> Now {
+        let own_ms = ahead_ms(now);
+        Now { wall_ms: wall_ms(now, unless_near(own_ms, self.bounds(own_ms).0)), ..now }
+    }
+
+    /// The later median. A new value's TTL starts then, and the times in clients' requests are checked against it.
     pub(crate) fn written_ms(&self, now: Now) -> u64 {
         wall_ms(now, unless_near(self.own_ms, self.middle(self.own_ms).1))
     }
 
-    /// The earliest and the latest time that it may be, if fewer than half of the clocks of all `members` are wrong.
+    /// The earliest and the latest time that it may be, if fewer than half of the clocks of all members are wrong.
     ///
     /// The wrong ones may be most of those that are known, as when a machine with several nodes starts while another is down. Each unknown
     /// clock therefore widens the range by one known clock. With all clocks known, these are [`Clocks::time`] and [`Clocks::written_ms`].
-    pub(crate) fn bounds_ms(&self, now: Now, members: usize) -> (u64, u64) {
-        let last = self.known();
-        let half = members.max(last + 1) / 2;
-        let time_at = |place| wall_ms(now, unless_near(self.own_ms, self.at(place, self.own_ms)));
-        (time_at(last.saturating_sub(half)), time_at(last.min(half)))
+    pub(crate) fn bounds_ms(&self, now: Now) -> (u64, u64) {
+        let (low_ms, high_ms) = self.bounds(self.own_ms);
+        let time = |clock_ms| wall_ms(now, unless_near(self.own_ms, clock_ms));
+        (time(low_ms), time(high_ms))
     }
 
     /// The timestamp for a last-write-wins write: the plausible time that is closest to the local clock.
@@ -209,6 +219,13 @@ impl Clocks {
     fn middle(&self, own_ms: i64) -> (i64, i64) {
         let others = self.others_ms.len();
         (self.at(others / 2, own_ms), self.at(others.div_ceil(2), own_ms))
+    }
+
+    /// The known clocks between which the median of all members' clocks lies, if a majority of them is known.
+    fn bounds(&self, own_ms: i64) -> (i64, i64) {
+        let last = self.known();
+        let half = self.members.max(last + 1) / 2;
+        (self.at(last.saturating_sub(half), own_ms), self.at(last.min(half), own_ms))
     }
 
     /// The clock at `place` if `own_ms` were inserted into the sorted list of the others.
@@ -252,8 +269,8 @@ mod tests {
     }
 
     /// A node's clock state after it has polled its peers. The arguments are the errors of the clocks.
-    fn clocks(own_ms: i64, others_ms: &[i64]) -> Clocks {
-        let mut clocks = Clocks::new(EVERY_MS, None);
+    fn clocks(members: usize, own_ms: i64, others_ms: &[i64]) -> Clocks {
+        let mut clocks = Clocks::new(EVERY_MS, members, None);
         clocks.tick(at(0, own_ms));
         (1..).zip(others_ms).for_each(|(node, _)| clocks.on_peer_up(at(0, own_ms), NodeId(node)));
         for ((node, token), other_ms) in clocks.take_due(at(0, own_ms)).into_iter().zip(others_ms) {
@@ -272,7 +289,7 @@ mod tests {
                     let mut all = vec![0; known];
                     all[..wrong].fill(wrong_ms);
                     let now = at(0, all[0]);
-                    let (earliest, latest) = clocks(all[0], &all[1..]).bounds_ms(now, members);
+                    let (earliest, latest) = clocks(members, all[0], &all[1..]).bounds_ms(now);
                     assert!((earliest..=latest).contains(&WALL_MS), "{all:?} of {members}");
                     assert!(known < members || earliest == latest, "{all:?} of {members}");
                 }
@@ -289,7 +306,7 @@ mod tests {
                     let is_wrong = |node: usize| (node + nodes - first) % nodes < wrong;
                     let all: Vec<i64> =
                         (0..nodes).map(|node| if is_wrong(node) { wrong_ms } else { 0 }).collect();
-                    let clocks = clocks(all[0], &all[1..]);
+                    let clocks = clocks(nodes, all[0], &all[1..]);
                     let now = at(0, all[0]);
                     let told =
                         [clocks.time(now).wall_ms, clocks.written_ms(now), clocks.stamp_ms(now)];
@@ -302,16 +319,18 @@ mod tests {
     #[test]
     fn the_time_is_settled_once_a_majority_of_the_members_agrees() {
         const WRONG_MS: i64 = 3_600_000;
-        assert!(clocks(WRONG_MS, &[]).is_settled(1));
-        assert!(!clocks(WRONG_MS, &[]).is_settled(3));
-        assert!(!clocks(WRONG_MS, &[0]).is_settled(3));
-        assert!(clocks(0, &[0]).is_settled(3) && !clocks(0, &[0]).is_settled(4));
-        assert!(clocks(WRONG_MS, &[0]).is_settled(2), "no further clock will come");
+        assert!(clocks(1, WRONG_MS, &[]).is_settled());
+        assert!(!clocks(3, WRONG_MS, &[]).is_settled());
+        assert!(!clocks(3, WRONG_MS, &[0]).is_settled());
+        assert!(clocks(3, 0, &[0]).is_settled() && !clocks(4, 0, &[0]).is_settled());
+        assert!(clocks(2, WRONG_MS, &[0]).is_settled(), "no further clock will come");
+        assert!(!clocks(5, WRONG_MS, &[WRONG_MS, 0]).is_settled(), "two more may be right");
+        assert!(clocks(5, WRONG_MS, &[0, 0, 0]).is_settled());
     }
 
     #[test]
     fn an_answer_counts_for_its_question_alone_and_only_if_it_came_soon() {
-        let (mut clocks, peer) = (Clocks::new(EVERY_MS, None), NodeId(1));
+        let (mut clocks, peer) = (Clocks::new(EVERY_MS, 2, None), NodeId(1));
         clocks.on_peer_up(at(0, 0), peer);
         let asked = clocks.take_due(at(0, 0));
         assert_eq!(asked, [(peer, 0)]);

@@ -165,11 +165,14 @@ impl Engine {
         self.clocks.time(now)
     }
 
+    /// Converts the local time `now` to the earliest cluster time that it may be, so that the store lists every value that may be live.
+    pub fn store_time(&self, now: Now) -> Now {
+        self.clocks.earliest(now)
+    }
+
     /// Cluster time for clients. `None` until enough peers have told this node the time, because the local clock may be wrong.
     pub(crate) fn confirmed_time_ms(&self, now: Now) -> Option<u64> {
-        let gone = &self.view.epoch.gone;
-        let members = self.view.members.iter().filter(|it| !gone.contains(&it.id)).count();
-        self.clocks.is_settled(members).then(|| self.time(now).wall_ms)
+        self.clocks.is_settled().then(|| self.time(now).wall_ms)
     }
 
     /// Identifies this node's data. It changes with the store, and whenever the store may have lost a write.

@@ -335,7 +335,7 @@ impl RequestContext<'_> {
         let ttl_ms = ttl_ms.or(settings.ttl_ms).filter(|ttl_ms| *ttl_ms > 0);
         let start_ms = || match settings.rule {
             // A lease must not end early, even if most of the known clocks are slow.
-            MergeRule::Consensus => self.clocks.bounds_ms(self.now, self.view.members.len()).1,
+            MergeRule::Consensus => self.clocks.bounds_ms(self.now).1,
             _ => self.clocks.written_ms(self.now),
         };
         let after_ttl = || ttl_ms.map(|ttl_ms| start_ms().saturating_add(ttl_ms));

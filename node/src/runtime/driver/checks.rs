@@ -94,7 +94,7 @@ impl Driver {
     pub(super) fn check_disks(&mut self, now: Now) {
         let Some(measured) = self.parts.disks.news() else { return };
         let free_bytes = measured.log.map(|log| log.free_bytes);
-        self.parts.shard.note_free(self.parts.engine.time(now), free_bytes);
+        self.parts.shard.note_free(self.parts.engine.store_time(now), free_bytes);
         if measured.fault().is_some() {
             self.parts.bulk.reply(BulkInput::DiskFault);
         }
@@ -117,7 +117,7 @@ impl Driver {
             tracing::warn!(
                 "this node's store has replaced an earlier one; rebuilding its records from the other replicas"
             );
-            shard.begin_rebuilding(self.parts.engine.time(now));
+            shard.begin_rebuilding(self.parts.engine.store_time(now));
         }
         cluster.note_rebuilding(shard.is_rebuilding());
         true

@@ -792,7 +792,7 @@ impl World {
     fn submit_own(&mut self, number: u16, request: StoreRequest) {
         let now = self.nodes[usize::from(number)].now(self.schedule.now_ns());
         if let Some(process) = &mut self.nodes[usize::from(number)].process {
-            process.shard.submit(process.time(now), request);
+            process.shard.submit(process.store_time(now), request);
         }
         self.pump(number);
     }

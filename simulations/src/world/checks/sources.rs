@@ -208,7 +208,9 @@ impl World {
         );
         let now = self.nodes[usize::from(number)].now(self.schedule.now_ns());
         if let Some(process) = &mut self.nodes[usize::from(number)].process {
-            process.shard.submit(process.time(now), StoreRequest::Read { token, key: record });
+            process
+                .shard
+                .submit(process.store_time(now), StoreRequest::Read { token, key: record });
         }
     }
 

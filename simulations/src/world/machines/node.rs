@@ -143,8 +143,8 @@ impl Process {
     }
 
     /// The monotonic and wall time, corrected by the node's readings of its peers' clocks.
-    pub(crate) fn time(&self, now: Now) -> Now {
-        self.engine.time(now)
+    pub(crate) fn store_time(&self, now: Now) -> Now {
+        self.engine.store_time(now)
     }
 
     fn work(&mut self, job: Job) -> Done {
@@ -631,7 +631,7 @@ impl World {
                 let now = self.nodes[usize::from(number)].now(self.schedule.now_ns());
                 let is_at_once = self.plan.buggify % 2 == 1;
                 let Some(process) = self.process(number) else { return };
-                let now = process.time(now);
+                let now = process.store_time(now);
                 match is_at_once {
                     true => process.reader.submit_at_once(&mut process.shard, now, request),
                     false => process.shard.submit(now, request),
@@ -643,7 +643,7 @@ impl World {
             Effect::KeepUp(upkeep) => {
                 let now = self.nodes[usize::from(number)].now(self.schedule.now_ns());
                 if let Some(process) = self.process(number) {
-                    process.shard.keep_up(process.time(now), upkeep);
+                    process.shard.keep_up(process.store_time(now), upkeep);
                 }
             }
         }
@@ -726,7 +726,7 @@ impl World {
         let Some(process) = self.process(number) else { return };
         let Some(work) = process.jobs.remove(&job) else { return };
         let done = process.work(work);
-        process.shard.complete(process.time(now), done);
+        process.shard.complete(process.store_time(now), done);
         self.trace.hash.word(u64::from(number) << 48 | job);
         self.pump(number);
     }
@@ -743,7 +743,7 @@ impl World {
         }
         process.tick_ns = None;
         if process.shard.next_deadline().is_some_and(|at_ns| at_ns <= now.mono_ns) {
-            process.shard.tick(process.time(now));
+            process.shard.tick(process.store_time(now));
         }
         self.feed(number, Input::Tick);
     }

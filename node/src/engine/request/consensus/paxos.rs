@@ -230,7 +230,7 @@ impl Paxos {
             false => turn.clocks.written_ms(turn.now),
         };
         // Only what has certainly expired is deleted. Until a peer has told it the time, this node's clock may be the one that is fast.
-        let (earliest_ms, _) = turn.clocks.bounds_ms(turn.now, turn.view.members.len());
+        let (earliest_ms, _) = turn.clocks.bounds_ms(turn.now);
         let wall_ms = if turn.clocks.is_unconfirmed() { 0 } else { wall_ms.min(earliest_ms) };
         let proposal = || {
             Box::new(Proposal {

@@ -21,10 +21,13 @@ impl Get {
         let seen = merged.map(|set| set.visible_clock()).filter(|clock| !clock.is_empty());
         let context = seen.map(|clock| keys.seal(hash, &clock));
         let Read { look, rule, .. } = self.read;
+        // Copies and watches get every value that may be live.
+        let (earliest_ms, _) = turn.clocks.bounds_ms(turn.now);
         let shown = match look {
             ReadMode::Stored | ReadMode::State { stored: true } => {
-                resolve::stored(merged, rule, turn.now.wall_ms)
+                resolve::stored(merged, rule, earliest_ms)
             }
+            ReadMode::State { stored: false } => resolve::shown(merged, rule, earliest_ms),
             _ => resolve::shown(merged, rule, turn.now.wall_ms),
         };
         let shown = match shown {
