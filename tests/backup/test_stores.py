@@ -466,6 +466,7 @@ def test_a_few_wrong_answers_for_a_listed_file_are_no_damage(site, store, answer
         ("HTTP_PROXY", "http://127.0.0.1:1\r"),
         ("AWS_PROXY_URL", "htp://127.0.0.1:1"),
         ("AWS_SERVER_SIDE_ENCRYPTION", "sse:kms"),
+        ("AWS_HTTP2_MAX_FRAME_SIZE", "1"),
     ],
 )
 def test_a_mistyped_setting_is_named(site, store, name, value):
@@ -478,6 +479,21 @@ def test_a_proxy_counts_only_if_the_store_is_not_excluded_from_it(site, store):
     hidden = {"HTTP_PROXY": "", "http_proxy": "http://127.0.0.1:1", "ALL_PROXY": ""}
     site.kv("backup", "create", "s3://backups/kv", exits=2, NO_PROXY="", **hidden)
     site.kv("backup", "create", "s3://backups/kv", NO_PROXY="127.0.0.1", HTTP_PROXY="socks://127.0.0.1:1")
+
+
+def test_a_length_that_no_file_has_is_not_allocated(site, store, monkeypatch):
+    site.kv("backup", "create", "s3://backups/kv")
+    send_header, lengths = Store.send_header, [2**50]
+
+    def announce_once(handler, name, value):
+        is_wrong = name == "Content-Length" and "/data-" in handler.path and lengths
+        send_header(handler, name, lengths.pop() if is_wrong else value)
+
+    monkeypatch.setattr(Store, "send_header", announce_once)
+    # The body must arrive in several pieces.
+    store.fault = lambda _, path: (200, bytes(1_000_000)) if lengths and "/data-" in path else None
+    assert site.doc("backup", "verify", "s3://backups/kv")["intact"] == [1]
+    assert not lengths
 
 
 def test_a_listing_that_does_not_advance_is_reported(site, store, monkeypatch):

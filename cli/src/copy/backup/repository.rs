@@ -449,7 +449,10 @@ impl Repository {
     /// One attempt to get a file's bytes. An answer without a length can be cut off unnoticed, so a file that lacks its end is compared
     /// with its size in the listing.
     async fn get_whole(&self, file: &str) -> Result<Bytes, Error> {
-        let packed = self.store.get(&file.into()).await?.bytes().await?;
+        let answer = self.store.get(&file.into()).await?;
+        // The library allocates the announced length at once. If no file can have that length, the answer counts as empty.
+        let is_too_long = answer.meta.size > 2 * FILE_BYTES as u64;
+        let packed = if is_too_long { Bytes::new() } else { answer.bytes().await? };
         if self.directory.is_none()
             && split_checksum(&packed).is_none()
             && self.listed_size(file).await?.is_some_and(|size| size > packed.len() as u64)

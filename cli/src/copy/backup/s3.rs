@@ -87,6 +87,7 @@ pub(super) async fn open(name: &str, (bucket, path): (&str, &str)) -> Outcome<Re
     check_are_text()?;
     check_credentials(name)?;
     check_timeouts()?;
+    check_frame_size()?;
     check_encryption()?;
     let given = check_urls(name, bucket)?;
     check_proxies(&given)?;
@@ -156,6 +157,17 @@ fn check_timeouts() -> Outcome<()> {
             return Err(Failure::usage(format!("{name} is longer than 100 years"))
                 .advise("Write a time such as 600s."));
         }
+    }
+    Ok(())
+}
+
+/// The library panics on a size that HTTP/2 does not allow.
+fn check_frame_size() -> Outcome<()> {
+    let name = "AWS_HTTP2_MAX_FRAME_SIZE";
+    let is_allowed =
+        |size: &str| size.parse().is_ok_and(|it: u32| (1 << 14..1 << 24).contains(&it));
+    if variable(name).is_some_and(|it| !it.is_empty() && !is_allowed(&it)) {
+        return Err(Failure::usage(format!("{name} must be a number from 16384 to 16777215")));
     }
     Ok(())
 }
