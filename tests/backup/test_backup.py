@@ -106,6 +106,20 @@ def test_a_restore_touches_only_its_scope(cluster):
     site.kv("restore", "repo", "--prefix", "a/none", exits=1)
 
 
+@pytest.mark.parametrize("options", [[], ["--existing", "replace"], ["--existing", "keep"]])
+def test_two_restores_at_the_same_time_store_each_small_value_once(cluster, options):
+    site = cluster(3)
+    site.load("default", [f"k{number}" for number in range(500)])
+    saved = sorted(site.export())
+    site.kv("backup", "create", "repo")
+    for _ in range(3):
+        site.kv("delete", "--prefix", "k", "--yes")
+        restores = [site.spawn(KV, "restore", "repo", *options) for _ in range(2)]
+        codes = sorted(restore.wait() for restore in restores)
+        assert codes == [0, 0] or (codes == [0, 5] and not options)
+        assert sorted(site.export()) == saved
+
+
 def test_a_repository_refuses_another_cluster_and_a_narrower_token(cluster):
     site, other = cluster(1), cluster(1)
     create = ["backup", "create", site.dir / "repo"]

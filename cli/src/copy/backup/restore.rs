@@ -585,6 +585,9 @@ async fn write_batch(
         wanted.found = found.ok();
     }
     let written = copier.write(&keys).await;
+    let is_new = |written: &Outcome<Written>| matches!(written, Ok(it) if it.done == Done::Written);
+    let new = keys.iter().zip(&written).filter(|(_, written)| is_new(written));
+    copier.replace_duplicates(new.map(|(wanted, _)| &wanted.entry).collect()).await;
     keys.into_iter().zip(written).collect()
 }
 

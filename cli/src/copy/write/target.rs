@@ -8,7 +8,11 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use kvorum_protocol::message::{GetValue, KeyState, KeyVersion, KeyVersions, PutItem, PutOutcome};
-use kvorum_protocol::{About, BucketSettings, Context, Dot, ErrorClass, Key, Replaces, Versioning};
+use kvorum_protocol::{
+    About, BucketSettings, Context, Dot, ErrorClass, Key, MergeRule, OperationId, Replaces,
+    Versioning,
+};
+use kvorum_ring::KeyHash;
 use tokio::sync::Semaphore;
 
 use crate::copy::scan::{KeyRange, RETRY_PAUSE, retry};
@@ -178,17 +182,37 @@ impl Copier {
             }
             _ => return None,
         };
-        let is_small = value.large.is_none() && value.value.len() <= BATCHED_VALUE_BYTES;
-        let item = PutItem {
-            key: wanted.key.clone(),
-            value: value.value.clone(),
-            replaces,
-            operation: self.target.range.client.new_operation(),
-            expires_at_ms: value.expires_at_ms,
-            ttl_ms: Some(0),
-        };
-        (is_small && self.target.policy.settings.rule.is_plain())
-            .then(|| (item, without_incomplete_tag(value.about.clone())))
+        let operation = self.target.range.client.new_operation();
+        (fits_batch(value) && self.target.policy.settings.rule.is_plain())
+            .then(|| put_item(&wanted.key, value, replaces, operation))
+    }
+
+    /// Reads keys that were written in a batch, and leaves one value where a restore at the same time has stored it too.
+    ///
+    /// The first puts cannot share an operation id: a tombstone may remember it from an earlier restore. An id that is derived from the
+    /// context of the duplicates is new, and the same for both restores. The value is stored in any case, so a failure here is ignored.
+    pub(crate) async fn replace_duplicates(&self, mut keys: Vec<&KeyVersions>) {
+        if self.target.settings().rule != MergeRule::Siblings {
+            return;
+        }
+        keys.retain(|it| matches!(&it.versions[..], [only] if fits_batch(&only.value)));
+        let names = Vec::from_iter(keys.iter().map(|it| it.key.clone()));
+        let mut puts = Vec::new();
+        for (wanted, found) in keys.iter().zip(self.target.range.read(&names).await) {
+            let Ok(KeyState { versions, context: Some(context), .. }) = found else { continue };
+            let ours = &wanted.versions[0].value;
+            let is_duplicate = |KeyVersion { value, .. }: &KeyVersion| {
+                value.large.is_none()
+                    && (&value.value, value.expires_at_ms, &value.about)
+                        == (&ours.value, ours.expires_at_ms, &ours.about)
+            };
+            if versions.len() > 1 && versions.iter().all(is_duplicate) {
+                let operation = OperationId(KeyHash::of(b"duplicates", &context).0);
+                let put = put_item(&wanted.key, ours, Replaces::Context { context }, operation);
+                puts.push((puts.len(), put));
+            }
+        }
+        self.put_batch(puts).await;
     }
 
     /// Returns the indexes of the puts that succeeded.
@@ -311,6 +335,27 @@ impl Copier {
         }
         Ok(true)
     }
+}
+
+fn fits_batch(value: &GetValue) -> bool {
+    value.large.is_none() && value.value.len() <= BATCHED_VALUE_BYTES
+}
+
+fn put_item(
+    key: &Key,
+    value: &GetValue,
+    replaces: Replaces<Context>,
+    operation: OperationId,
+) -> (PutItem, About) {
+    let item = PutItem {
+        key: key.clone(),
+        value: value.value.clone(),
+        replaces,
+        operation,
+        expires_at_ms: value.expires_at_ms,
+        ttl_ms: Some(0),
+    };
+    (item, without_incomplete_tag(value.about.clone()))
 }
 
 /// Whether a key has a version or a delete marker that only a bucket with versioning can hold.
