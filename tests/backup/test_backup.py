@@ -11,6 +11,7 @@ import signal
 import struct
 import subprocess
 import time
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
@@ -118,6 +119,26 @@ def test_two_restores_at_the_same_time_store_each_small_value_once(cluster, opti
         codes = sorted(restore.wait() for restore in restores)
         assert codes == [0, 0] or (codes == [0, 5] and not options)
         assert sorted(site.export()) == saved
+
+
+@pytest.mark.parametrize("options", [[], ["--existing", "keep"]])
+def test_a_restore_hides_no_write_that_it_meets(cluster, options):
+    site = cluster(3)
+    versioned = ["--rule", "consensus", "--versioning", "enabled"]
+    site.kv("bucket", "create", "docs", *versioned)
+    site.kv("bucket", "create", "copy", *versioned)
+    keys = [b"k%03d" % number for number in range(1000)]
+    copy = site.connect().bucket("copy")
+    site.load("docs", map(bytes.decode, keys))
+    site.kv("delete", "-b", "docs", "--prefix", "k", "--yes")
+    site.kv("backup", "create", "repo", "-b", "docs")
+    restore = site.spawn(KV, "restore", "repo", "--into", "copy", *options)
+    while restore.poll() is None and not any(map(copy.versions, keys[:3])):
+        pass
+    with ThreadPoolExecutor(20) as writers:
+        list(writers.map(lambda key: copy.put(key, b"new"), reversed(keys)))
+    assert restore.wait() in (0, 6)
+    assert site.values("-b", "copy") == {key.decode(): ["new"] for key in keys}
 
 
 def test_a_repository_refuses_another_cluster_and_a_narrower_token(cluster):

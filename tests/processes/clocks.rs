@@ -75,6 +75,27 @@ fn expiry_is_correct_and_the_skew_is_reported_when_one_clock_is_an_hour_off() {
 }
 
 #[test]
+fn a_restore_on_the_machine_with_the_fast_clock_deletes_nothing_while_a_node_is_down() {
+    let mut site = Site::start(3);
+    site.kv(&["put", "session", "v", "--ttl", "30m"]).expect(0);
+    site.kv(&["backup", "create", "repository"]).expect(0);
+    NODES.into_iter().for_each(|name| site.stop(name));
+    let fast_clock = shifted_clock(site.home(), 3_600);
+    let mut node = site.command(&["node", "start", "cluster/n1"]);
+    node.env("LD_PRELOAD", &fast_clock);
+    site.adopt("n1", node);
+    site.start_node("n2");
+    let through_n1 = format!("tls://{}", site.endpoint("n1"));
+    until("the nodes have compared their clocks", || {
+        (site.kv(&["get", "session", "--endpoint", &through_n1]).code == Some(0)).then_some(())
+    });
+    let mut restore = site.command(&["restore", "repository", "--existing", "replace", "--delete"]);
+    restore.env("LD_PRELOAD", &fast_clock);
+    run(restore, b"").expect(0);
+    assert_eq!(site.kv(&["get", "session"]).expect(0).text(), "v");
+}
+
+#[test]
 fn a_last_write_that_has_expired_only_by_the_nodes_clocks_is_imported_without_an_error() {
     let home = directory();
     let dev = Dev::start(home.path(), 1);

@@ -384,7 +384,7 @@ impl Import {
     ) -> impl Future<Output = Outcome<Done>> + Send + use<> {
         let Wanted { line, bucket, key, held } = wanted;
         let target = Arc::clone(&self.buckets[&bucket]);
-        let now_ms = self.client.time_ms();
+        let now_ms = self.client.earliest_time_ms();
         let mut values = Vec::new();
         for held in held {
             // The pieces of an expired value pass unread.

@@ -307,6 +307,16 @@ impl Client {
         self.shared.clock.now_us() / 1_000
     }
 
+    /// A time that has certainly passed, to decide what has expired. It is [`Client::time_ms`], or 0 while [`Client::confirm_time`] would
+    /// return false.
+    pub fn earliest_time_ms(&self) -> u64 {
+        if self.is_time_confirmed() { self.time_ms() } else { 0 }
+    }
+
+    fn is_time_confirmed(&self) -> bool {
+        self.shared.clock.is_known() || !self.shared.known().can_report_time
+    }
+
     /// Asks for cluster time, unless it is known. Returns false while too few nodes have met since they started, so that a later call may
     /// correct [`Client::time_ms`]. Nodes of earlier releases never report the time, so with them this machine's time is final.
     pub async fn confirm_time(&self) -> bool {
@@ -315,7 +325,7 @@ impl Client {
         {
             tracing::debug!(%error, "the topology refresh failed");
         }
-        self.shared.clock.is_known() || !self.shared.known().can_report_time
+        self.is_time_confirmed()
     }
 
     /// A fresh operation id, with cluster time.

@@ -58,7 +58,7 @@ pub(crate) struct Planner<'a> {
     pub(crate) tokens: &'a TokenTable,
     /// Cluster time.
     pub(crate) wall_ms: u64,
-    /// The latest time that it may be. It differs from `wall_ms` only if half of the known clocks are wrong.
+    /// The latest time that it may be. It differs from `wall_ms` only if the known clocks leave the median open.
     pub(crate) latest_ms: u64,
     pub(crate) shrink: Shrink,
     pub(crate) planted: Option<Planted>,

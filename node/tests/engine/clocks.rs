@@ -6,7 +6,7 @@ use kvorum_node::engine::{EngineOptions, Input};
 use kvorum_node::limits;
 use kvorum_node::peer_message::PeerMessage;
 use kvorum_protocol::message::{
-    ChangeStep, GetState, List, MergeRule, Request, RequestError, RequestOptions, Response,
+    ChangeStep, Get, GetState, List, MergeRule, Request, RequestError, RequestOptions, Response,
 };
 use kvorum_protocol::{Key, Replaces};
 
@@ -264,7 +264,7 @@ fn a_node_that_starts_with_a_slow_clock_does_not_shorten_a_lease() {
 
 #[test]
 fn two_wrong_clocks_of_five_end_no_lease_although_only_three_are_known() {
-    for wrong_ms in [HOUR_MS, -30_000] {
+    for wrong_ms in [HOUR_MS, -30_000, -HOUR_MS] {
         let mut cluster = consensus_cluster(5);
         let owners = cluster.owners(&key("lock"));
         for node in (0..5).filter(|node| !owners.contains(node)) {
@@ -290,7 +290,7 @@ fn two_wrong_clocks_of_five_end_no_lease_although_only_three_are_known() {
 }
 
 #[test]
-fn two_fast_clocks_of_five_hide_nothing_from_a_copy_although_only_three_are_known() {
+fn two_fast_clocks_of_five_keep_no_value_from_being_copied_although_only_three_are_known() {
     let mut cluster = cluster_of(5, MergeRule::Siblings);
     let key = key("k");
     let owners = cluster.owners(&key);
@@ -301,6 +301,9 @@ fn two_fast_clocks_of_five_hide_nothing_from_a_copy_although_only_three_are_know
     cluster.pass_ms(ASK_EVERY_MS);
     for node in owners {
         assert_eq!(listed(&mut cluster, node), 1, "at {node}");
+        let stat = Get { about_only: true, ..cluster.get_request(&key) };
+        let found = cluster.call(node, Request::Get(stat));
+        assert!(matches!(&found, Response::Get(done) if done.is_found()), "{found:?}");
         for stored in [false, true] {
             let (bucket, options) = (bucket(), RequestOptions::new(cluster.new_operation()));
             let get =
@@ -310,6 +313,9 @@ fn two_fast_clocks_of_five_hide_nothing_from_a_copy_although_only_three_are_know
                 other => panic!("{other:?}"),
             }
         }
+        let mut copy = cluster.put_request(&key, "v", Replaces::Latest);
+        copy.expires_at_ms = Some(cluster.now.wall_ms + TTL_MS);
+        put_done(cluster.call(node, Request::Put(copy)));
     }
 }
 

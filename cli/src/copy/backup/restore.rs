@@ -254,13 +254,16 @@ impl Restore<'_> {
         saved.left_out.iter().filter(|key| key.as_bytes().starts_with(&self.prefix))
     }
 
-    fn existing(&self) -> Existing {
-        self.options.existing.unwrap_or(Existing::Replace)
+    /// Without the option, the bucket was empty, so a key that appears meanwhile is another client's. But a `lossy-lww` value must replace
+    /// an expired one, whose later timestamp would hide it.
+    fn existing(&self, bucket: &Bucket) -> Existing {
+        let is_lww = bucket.settings.rule == MergeRule::LossyLww;
+        self.options.existing.unwrap_or(if is_lww { Existing::Replace } else { Existing::Keep })
     }
 
     /// Whether the bucket's settings are restored too.
     fn replaces_bucket(&self) -> bool {
-        self.prefix.is_empty() && self.existing() == Existing::Replace
+        self.prefix.is_empty() && matches!(self.options.existing, None | Some(Existing::Replace))
     }
 
     async fn check_target(&self, saved: &SavedBucket) -> Outcome<Option<Bucket>> {
@@ -326,7 +329,7 @@ impl Restore<'_> {
             let mut checked = BTreeSet::new();
             while let Some(key) = cursor.peek().await? {
                 let (_, mut entry) = cursor.take_entry(key).await?;
-                drop_expired(&mut entry.versions, self.client.time_ms());
+                drop_expired(&mut entry.versions, self.client.earliest_time_ms());
                 if let Some(target) = target
                     && has_large(&entry.versions)
                 {
@@ -492,7 +495,7 @@ impl Restore<'_> {
         Ok(Copier::new(
             self.range(bucket),
             [&saved.bucket.settings, &bucket.settings],
-            (self.existing(), deadline(&self.options.connection)),
+            (self.existing(bucket), deadline(&self.options.connection)),
             large_values,
         ))
     }
@@ -515,7 +518,7 @@ impl Restore<'_> {
             {
                 let is_listed = scan.take(&key).is_some();
                 let (digest, mut entry) = cursor.take_entry(key).await?;
-                drop_expired(&mut entry.versions, self.client.time_ms());
+                drop_expired(&mut entry.versions, self.client.earliest_time_ms());
                 if digest != ABSENT && entry.versions.is_empty() {
                     tally.expired += 1;
                 }

@@ -25,7 +25,7 @@ impl KeyWrite<'_> {
         let merged = merged(self.rule(), wanted);
         let wanted = merged.as_ref().map_or(wanted, std::slice::from_ref);
         // Values have expired up to this time. A node may know of a later one.
-        let mut now_ms = self.target.range.client.time_ms();
+        let mut now_ms = self.target.range.client.earliest_time_ms();
         for attempt in 0..=ATTEMPTS {
             let live = Vec::from_iter(wanted.iter().filter(|it| it.is_live(now_ms)));
             for expired in wanted.iter().filter(|it| !it.is_live(now_ms)) {

@@ -421,10 +421,15 @@ impl KeyWrite<'_> {
         };
         let mut current = found_newest.filter(|it| !it.is_marker).map_or(0, revision_of);
         let mut newest = kept_newest.or(tagged).map(revision_of);
+        let mut top = found_newest.map_or(0, revision_of);
         for version in appends {
             let place = Place::Above { current, is_incomplete: has_insertions };
             match self.add_next(place, &mut remaining).await? {
                 Put::Stored(dot) => {
+                    if !self.target.needs_condition(version.is_null, version.is_marker) {
+                        self.check_follows(top, dot.counter).await?;
+                    }
+                    top = dot.counter;
                     newest = Some(dot.counter);
                     current = if version.is_marker { 0 } else { dot.counter };
                     remaining.newest = None;
@@ -450,6 +455,20 @@ impl KeyWrite<'_> {
             self.edit(revision_of(there), VersionEdit::Remove).await?;
         }
         Ok(true)
+    }
+
+    /// Fails if another client has added a version between the newest known one and one that was just `added` without a condition. The added
+    /// one is removed again, so that it neither hides that version nor doubles it.
+    async fn check_follows(&mut self, known: u64, added: u64) -> Outcome<()> {
+        if added == known + 1 {
+            return Ok(());
+        }
+        let versions = self.target.range.read_one(self.key).await?.versions;
+        if !versions.iter().any(|it| (known + 1..added).contains(&it.revision())) {
+            return Ok(());
+        }
+        self.edit(added, VersionEdit::Remove).await?;
+        Err(self.contended())
     }
 
     /// Adds the first of the remaining versions as the newest, or beneath the newest one. It is then stored, expired or lost.

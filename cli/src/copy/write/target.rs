@@ -56,7 +56,7 @@ impl Target {
     /// Whether a version must be added by a conditional put, so that it does not replace another client's write.
     ///
     /// Only an ordinary put can have a condition. It makes the null version unless versioning is enabled. A version of the other kind needs
-    /// an unconditional put, which hides such a write but leaves it in the history.
+    /// an unconditional put, which is undone if it hides such a write.
     pub(super) fn needs_condition(&self, is_null: bool, is_marker: bool) -> bool {
         let puts_null = self.policy.settings.versioning() != Versioning::Enabled;
         self.policy.existing != Existing::Replace && !is_marker && is_null == puts_null
@@ -168,9 +168,13 @@ impl Copier {
         };
         let replaces = match self.copies_history(wanted) {
             true if found.versions.is_empty() => {
-                match self.target.needs_condition(*is_null, false) {
-                    true => Replaces::Revision { revision: 0 },
-                    false => Replaces::Version { is_null: *is_null, is_marker: false },
+                if self.target.needs_condition(*is_null, false) {
+                    Replaces::Revision { revision: 0 }
+                } else if self.target.policy.existing == Existing::Replace {
+                    Replaces::Version { is_null: *is_null, is_marker: false }
+                } else {
+                    // The put must be checked for another client's version beneath it.
+                    return None;
                 }
             }
             false
@@ -269,7 +273,7 @@ impl Copier {
         let mut done = match self.copies_history(entry) {
             true => {
                 let mut live = entry.clone();
-                drop_expired(&mut live.versions, self.target.range.client.time_ms());
+                drop_expired(&mut live.versions, self.target.range.client.earliest_time_ms());
                 let has_expired = live.versions.is_empty() && !entry.versions.is_empty();
                 // An empty history deletes the key.
                 if has_expired && self.target.policy.existing != Existing::Replace {
@@ -281,8 +285,11 @@ impl Copier {
             false => write.write_values(&self.values(entry)).await?,
         };
         // The target's older values must not outlive those that replaced them.
-        if done == Done::Expired && self.target.policy.existing == Existing::Replace {
-            done = write.write_values(&[]).await?;
+        if done == Done::Expired
+            && self.target.policy.existing == Existing::Replace
+            && write.write_values(&[]).await? == Done::Written
+        {
+            done = Done::Written;
         }
         let KeyWrite { lost, keeps_lost_version, keeps_gap, .. } = write;
         Ok(Written { done, lost, keeps_lost_version, keeps_gap })

@@ -26,7 +26,7 @@ pub(super) fn plan(turn: &Turn<'_>, intent: &Intent) -> Result<Plan, RequestErro
         catalog: turn.view.catalog.as_ref().expect("a node never loses its catalog while it runs"),
         tokens: &turn.view.tokens,
         wall_ms: turn.now.wall_ms,
-        latest_ms: turn.clocks.written_ms(turn.now),
+        latest_ms: turn.clocks.bounds_ms(turn.now).1,
         shrink: turn.shrink,
         planted: turn.planted,
     };

@@ -9,7 +9,8 @@
 //! - **A reply** is taken as the time at the middle of its round trip. It is ignored if the round trip exceeded the skew limit.
 //! - **An even number** of clocks has two medians. They are far apart only if half of the clocks are wrong, and it is unknown which half.
 //!   Then the later one sets the expiry of new values, and the earlier one decides whether a value has expired. So a value may stay visible
-//!   for too long, but is not lost. The later one also decides whether a client's clock is too fast, so a slow node refuses no correct client.
+//!   for too long, but is not lost.
+//! - **A client's clock** is too fast only if it is ahead of the later of [`Clocks::bounds_ms`], so slow nodes refuse no correct client.
 //!
 //! # Guarantee
 //! While fewer than half of the known clocks are wrong, by any amount, cluster time is within 1.5 times the skew limit of the true time. A
@@ -174,7 +175,7 @@ impl Clocks {
         Now { wall_ms: wall_ms(now, unless_near(own_ms, self.bounds(own_ms).0)), ..now }
     }
 
-    /// The later median. A new value's TTL starts then, and the times in clients' requests are checked against it.
+    /// The later median. A new value's TTL starts then.
     pub(crate) fn written_ms(&self, now: Now) -> u64 {
         wall_ms(now, unless_near(self.own_ms, self.middle(self.own_ms).1))
     }

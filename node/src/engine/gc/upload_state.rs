@@ -320,7 +320,8 @@ impl UploadLookup {
         if let FetchOutcome::Held { set } = outcome {
             let live = set.versions().iter().find(|(dot, _)| dot.actor == self.query.upload);
             let expires_at_ms = live.and_then(|(_, version)| version.expires_at_ms);
-            self.has_expired |= expires_at_ms.is_some_and(|at_ms| at_ms <= turn.now.wall_ms);
+            let (earliest_ms, _) = turn.clocks.bounds_ms(turn.now);
+            self.has_expired |= expires_at_ms.is_some_and(|at_ms| at_ms <= earliest_ms);
         }
         self.has_corrupt_record |= matches!(outcome, FetchOutcome::Damaged);
         let state = match outcome {

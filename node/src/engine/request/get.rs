@@ -66,6 +66,16 @@ impl ReadMode {
     fn response(self, done: GetDone) -> Response {
         if self == ReadMode::Stored { Response::Stored(done) } else { Response::Get(done) }
     }
+
+    /// The time by which values have expired. Listings, watches and copies get every value that may be live.
+    fn expired_by_ms(self, turn: &Turn<'_>) -> u64 {
+        match self {
+            ReadMode::Shown => turn.now.wall_ms,
+            ReadMode::About | ReadMode::Stored | ReadMode::State { .. } => {
+                turn.clocks.bounds_ms(turn.now).0
+            }
+        }
+    }
 }
 
 /// A validated read request.
@@ -256,7 +266,7 @@ impl Get {
     /// Advances as far as the replies allow.
     fn advance(&mut self, turn: &mut Turn<'_>) -> Progress {
         if matches!(self.phase, Phase::Reading | Phase::Rereading) {
-            let (rule, wall_ms) = (self.read.rule, turn.now.wall_ms);
+            let (rule, wall_ms) = (self.read.rule, self.read.look.expired_by_ms(turn));
             let is_found = self.holdings.is_found(|set| resolve::finds(set, rule, wall_ms));
             if self.asked == Asked::Quorum && self.needs_reserve(is_found) {
                 if !is_found && Planted::UnaskedOwnersCount.is_armed(turn.planted) {

@@ -327,15 +327,16 @@ impl RequestContext<'_> {
         (expires_at_ms, ttl_ms): (Option<u64>, Option<u64>),
         options: &RequestOptions,
     ) -> Result<Option<u64>, RequestError> {
+        let (earliest_ms, latest_ms) = self.clocks.bounds_ms(self.now);
         // A retry may arrive after the value from its first attempt has expired.
-        let is_expired = expires_at_ms.is_some_and(|at_ms| at_ms <= self.now.wall_ms);
+        let is_expired = expires_at_ms.is_some_and(|at_ms| at_ms <= earliest_ms);
         if is_expired && !options.retry {
             return Err(invalid(ArgumentKind::Expired));
         }
         let ttl_ms = ttl_ms.or(settings.ttl_ms).filter(|ttl_ms| *ttl_ms > 0);
         let start_ms = || match settings.rule {
             // A lease must not end early, even if most of the known clocks are slow.
-            MergeRule::Consensus => self.clocks.bounds_ms(self.now).1,
+            MergeRule::Consensus => latest_ms,
             _ => self.clocks.written_ms(self.now),
         };
         let after_ttl = || ttl_ms.map(|ttl_ms| start_ms().saturating_add(ttl_ms));

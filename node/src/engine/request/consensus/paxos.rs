@@ -225,12 +225,11 @@ impl Paxos {
     fn step(&mut self, turn: &mut Turn<'_>) -> Option<Ended> {
         let (won, floor, wall_ms) = (self.won, turn.epochs.floor(), turn.now.wall_ms);
         let (write, bucket_revision) = (&self.write, self.revision);
-        let latest_ms = match Planted::SlowClockLimitsOperations.is_armed(turn.planted) {
-            true => wall_ms,
-            false => turn.clocks.written_ms(turn.now),
-        };
+        let (earliest_ms, mut latest_ms) = turn.clocks.bounds_ms(turn.now);
+        if Planted::SlowClockLimitsOperations.is_armed(turn.planted) {
+            latest_ms = wall_ms;
+        }
         // Only what has certainly expired is deleted. Until a peer has told it the time, this node's clock may be the one that is fast.
-        let (earliest_ms, _) = turn.clocks.bounds_ms(turn.now);
         let wall_ms = if turn.clocks.is_unconfirmed() { 0 } else { wall_ms.min(earliest_ms) };
         let proposal = || {
             Box::new(Proposal {

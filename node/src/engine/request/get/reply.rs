@@ -21,14 +21,12 @@ impl Get {
         let seen = merged.map(|set| set.visible_clock()).filter(|clock| !clock.is_empty());
         let context = seen.map(|clock| keys.seal(hash, &clock));
         let Read { look, rule, .. } = self.read;
-        // Copies and watches get every value that may be live.
-        let (earliest_ms, _) = turn.clocks.bounds_ms(turn.now);
+        let wall_ms = look.expired_by_ms(turn);
         let shown = match look {
             ReadMode::Stored | ReadMode::State { stored: true } => {
-                resolve::stored(merged, rule, earliest_ms)
+                resolve::stored(merged, rule, wall_ms)
             }
-            ReadMode::State { stored: false } => resolve::shown(merged, rule, earliest_ms),
-            _ => resolve::shown(merged, rule, turn.now.wall_ms),
+            _ => resolve::shown(merged, rule, wall_ms),
         };
         let shown = match shown {
             Ok(shown) => shown,
