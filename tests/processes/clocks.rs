@@ -74,9 +74,8 @@ fn expiry_is_correct_and_the_skew_is_reported_when_one_clock_is_an_hour_off() {
     }
 }
 
-#[test]
-fn a_restore_on_the_machine_with_the_fast_clock_deletes_nothing_while_a_node_is_down() {
-    let mut site = Site::start(3);
+/// Restarts n1 with a fast clock and n2, but not n3, so that nobody can tell the time. Returns the library for n1's machine.
+fn restart_with_unclear_time(site: &mut Site) -> PathBuf {
     site.kv(&["put", "session", "v", "--ttl", "30m"]).expect(0);
     site.kv(&["backup", "create", "repository"]).expect(0);
     NODES.into_iter().for_each(|name| site.stop(name));
@@ -89,6 +88,28 @@ fn a_restore_on_the_machine_with_the_fast_clock_deletes_nothing_while_a_node_is_
     until("the nodes have compared their clocks", || {
         (site.kv(&["get", "session", "--endpoint", &through_n1]).code == Some(0)).then_some(())
     });
+    fast_clock
+}
+
+#[test]
+fn a_lock_on_the_machine_with_the_fast_clock_outlasts_the_return_of_a_node() {
+    let mut site = Site::start(3);
+    site.kv(&["bucket", "create", "locks", "--rule", "consensus"]).expect(0);
+    let fast_clock = restart_with_unclear_time(&mut site);
+    let script = "touch began; while [ ! -e end ]; do sleep 0.1; done; sleep 20";
+    let mut lock = site.command(&["lock", "job", "--", "sh", "-c", script]);
+    lock.env("LD_PRELOAD", &fast_clock);
+    let holder = std::thread::spawn(move || run(lock, b""));
+    until("the command runs", || site.home().join("began").exists().then_some(()));
+    site.start_node("n3");
+    std::fs::write(site.home().join("end"), "").expect("written");
+    holder.join().expect("no panic").expect(0);
+}
+
+#[test]
+fn a_restore_on_the_machine_with_the_fast_clock_deletes_nothing_while_a_node_is_down() {
+    let mut site = Site::start(3);
+    let fast_clock = restart_with_unclear_time(&mut site);
     let mut restore = site.command(&["restore", "repository", "--existing", "replace", "--delete"]);
     restore.env("LD_PRELOAD", &fast_clock);
     run(restore, b"").expect(0);

@@ -155,6 +155,12 @@ fn hedge_may_succeed(outcome: &Outcome) -> bool {
     error.settles_retry() || matches!(error, RequestError::StaleOperation { .. })
 }
 
+/// Whether the operation id's time was refused. A client may have connected before the nodes agreed on the time.
+fn is_ahead_of_cluster(outcome: &Outcome) -> bool {
+    let refusal = RequestError::InvalidArgument { argument: ArgumentKind::OperationTime };
+    matches!(outcome, Outcome::Answered(_, error) if *error.of_attempt() == refusal)
+}
+
 impl Shared {
     /// Runs a call to completion. `accept` extracts the expected response type.
     pub(crate) async fn call<T>(
@@ -217,7 +223,7 @@ impl Shared {
                     Outcome::Silent(node, no_answer)
                 }
             };
-            if may_be_removed(&outcome) {
+            if may_be_removed(&outcome) || is_ahead_of_cluster(&outcome) {
                 self.doubt_topology();
             }
             if state.retime(&outcome, ended.took) {

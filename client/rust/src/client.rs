@@ -388,7 +388,7 @@ impl Shared {
         self.spread.fetch_add(1, Ordering::Relaxed)
     }
 
-    /// Makes the next request refresh the topology. Called when a node is unreachable or cannot reach its peers.
+    /// Makes the next request refresh the topology. Called when a node is unreachable, cannot reach its peers or has another time.
     pub(crate) fn doubt_topology(&self) {
         self.doubted.store(true, Ordering::Relaxed);
     }
