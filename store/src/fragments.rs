@@ -73,18 +73,39 @@ impl fmt::Display for FragmentName {
 impl FragmentName {
     /// Parses a file's name; `None` for files that are not sealed fragments.
     fn parse(file: &str) -> Option<FragmentName> {
-        let (key, rest) = file.split_once('-')?;
-        let key = KeyHash(u128::from_str_radix(key, 16).ok()?);
-        let mut numbers = rest.splitn(3, '-').map(|number| u64::from_str_radix(number, 16).ok());
-        let (upload, part) = (Actor(numbers.next()??), PartId(numbers.next()??));
-        let name = FragmentName { key, upload, part, index: u8::try_from(numbers.next()??).ok()? };
-        (name.to_string() == file).then_some(name)
+        let mut fields = file.split('-');
+        let key = KeyHash(parse_hex(fields.next()?, 32)?);
+        let upload = Actor(parse_hex(fields.next()?, 16)? as u64);
+        let part = PartId(parse_hex(fields.next()?, 16)? as u64);
+        let index = parse_hex(fields.next()?, 2)? as u8;
+        fields.next().is_none().then_some(FragmentName { key, upload, part, index })
     }
 
     /// The name of its file until it is sealed.
     fn unsealed(&self) -> String {
         format!("{self}{UNSEALED}")
     }
+}
+
+/// Parses exactly this many lower-case hexadecimal digits, so that each fragment has only one file name.
+fn parse_hex(text: &str, digits: usize) -> Option<u128> {
+    // A start parses the names of all files. A table is several times faster than a branch for each random digit.
+    const INVALID: u8 = 0xff;
+    const VALUES: [u8; 256] = {
+        let (mut values, mut value) = ([INVALID; 256], 0);
+        while value < 16 {
+            values[b"0123456789abcdef"[value] as usize] = value as u8;
+            value += 1;
+        }
+        values
+    };
+    if text.len() != digits {
+        return None;
+    }
+    text.bytes().try_fold(0, |number, digit| {
+        let value = VALUES[usize::from(digit)];
+        (value != INVALID).then(|| number << 4 | u128::from(value))
+    })
 }
 
 /// The suffix of unsealed files.

@@ -117,6 +117,13 @@ struct Entry {
 }
 
 impl Entry {
+    /// `names` are fragments of one part, and at least one.
+    fn new(names: &[FragmentName], status: Status) -> Entry {
+        let FragmentName { key, upload, part, .. } = names[0];
+        let indexes = names.iter().fold(0, |indexes, name| indexes | bit_of(name));
+        Entry { key: key.0.to_ne_bytes(), upload, part, indexes, status }
+    }
+
     fn upload(&self) -> UploadName {
         UploadName { key: KeyHash(u128::from_ne_bytes(self.key)), upload: self.upload }
     }
@@ -147,6 +154,17 @@ struct Slice {
 }
 
 impl Slice {
+    /// A slice with these sorted fragments, in which every upload is due.
+    fn due(names: &[FragmentName]) -> Slice {
+        let part_of = |name: &FragmentName| (UploadName::of(name), name.part);
+        let parts = names.chunk_by(|left, right| part_of(left) == part_of(right));
+        let status = Status::unplaced(State::Due);
+        let mut entries = Vec::from_iter(parts.map(|names| Entry::new(names, status)));
+        entries.shrink_to_fit();
+        let slice = Slice { entries, ..Slice::default() };
+        Slice { due: slice.uploads(0).count(), ..slice }
+    }
+
     /// The positions of an upload's entries.
     fn span(&self, upload: UploadName) -> Range<usize> {
         let start = self.entries.partition_point(|entry| entry.upload() < upload);
@@ -215,7 +233,11 @@ pub(crate) struct Inventory {
 /// The fragments.
 impl Inventory {
     /// An inventory in which every upload is due.
-    pub(crate) fn new(me: NodeId, held: Vec<FragmentName>, planted: Option<Planted>) -> Inventory {
+    pub(crate) fn new(
+        me: NodeId,
+        mut held: Vec<FragmentName>,
+        planted: Option<Planted>,
+    ) -> Inventory {
         let mut inventory = Inventory {
             slices: BTreeMap::new(),
             fragments: 0,
@@ -229,8 +251,16 @@ impl Inventory {
             last_saved: 0,
             planted,
         };
-        for name in held {
-            inventory.add(name, State::Due);
+        held.retain(|name| bit_of(name) != 0);
+        held.sort_unstable();
+        held.dedup();
+        for names in held.chunk_by(|left, right| slice_of(left.key) == slice_of(right.key)) {
+            let slice = Slice::due(names);
+            inventory.fragments += names.len();
+            inventory.parts += slice.entries.len();
+            inventory.uploads += slice.due;
+            inventory.due += slice.due;
+            inventory.slices.insert(slice_of(names[0].key), slice);
         }
         inventory
     }
@@ -301,24 +331,18 @@ impl Inventory {
     }
 
     pub(crate) fn insert(&mut self, name: FragmentName) {
-        self.add(name, State::Urgent);
-    }
-
-    fn add(&mut self, name: FragmentName, state: State) {
         if bit_of(&name) == 0 || self.contains(&name) {
             return;
         }
         let (upload, number) = (UploadName::of(&name), slice_of(name.key));
         let is_new = self.status(upload).is_none();
-        let status = Status::unplaced(state);
+        let status = Status::unplaced(State::Urgent);
         self.set_status(upload, status);
         let slice = self.slices.entry(number).or_default();
         match slice.position(&name) {
             Ok(position) => slice.entries[position].indexes |= bit_of(&name),
             Err(position) => {
-                let (key, indexes) = (name.key.0.to_ne_bytes(), bit_of(&name));
-                let entry = Entry { key, upload: name.upload, part: name.part, indexes, status };
-                slice.insert(position, entry);
+                slice.insert(position, Entry::new(&[name], status));
                 self.parts += 1;
             }
         }
