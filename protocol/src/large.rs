@@ -230,9 +230,8 @@ impl Coding {
         length.saturating_add(1) & !1
     }
 
-    /// Erasure-codes a piece. Data fragments share the piece's memory unless they need padding.
-    pub fn encode(&self, piece: &Bytes) -> Vec<Bytes> {
-        let (data, parity) = (usize::from(self.data), usize::from(self.parity));
+    /// The k data fragments of a piece. They share its memory unless they need padding.
+    pub fn split(&self, piece: &Bytes) -> Vec<Bytes> {
         let length = self.fragment_length(piece.len() as u32) as usize;
         let own = |index: usize| {
             let (from, to) = (index * length, (index + 1) * length);
@@ -244,11 +243,19 @@ impl Coding {
             padded[..rest.len()].copy_from_slice(rest);
             padded.freeze()
         };
-        let mut fragments: Vec<Bytes> = (0..data).map(own).collect();
+        (0..usize::from(self.data)).map(own).collect()
+    }
+
+    /// Erasure-codes a piece: its [data fragments](Coding::split), followed by the parity fragments.
+    pub fn encode(&self, piece: &Bytes) -> Vec<Bytes> {
+        let (data, parity) = (usize::from(self.data), usize::from(self.parity));
+        let length = self.fragment_length(piece.len() as u32) as usize;
+        let mut fragments = self.split(piece);
         if parity == 0 {
             return fragments;
         }
-        let mut computed = vec![BytesMut::with_capacity(length); parity];
+        // A clone would not have the capacity.
+        let mut computed = Vec::from_iter((0..parity).map(|_| BytesMut::with_capacity(length)));
         let mut encoder: Option<ReedSolomonEncoder> = None;
         for from in (0..length).step_by(limits::CELL_BYTES) {
             let to = length.min(from + limits::CELL_BYTES);

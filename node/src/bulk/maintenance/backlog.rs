@@ -42,6 +42,8 @@ pub(crate) struct Entry {
     pub(crate) has_unreadable_headers: bool,
     /// The value cannot be read without the nodes that are down.
     pub(crate) needs_absent_nodes: bool,
+    /// The last survey found fragments for another holder to reconstruct, and no work for this node.
+    pub(crate) is_left_to_others: bool,
 }
 
 #[derive(Clone, Debug, Default)]

@@ -2,9 +2,13 @@
 //!
 //! Each piece is read through the normal read path and erasure-coded again. The new fragments are sealed only if the pieces together match
 //! the part's hash. The next piece is read while the previous one is written. The task replies only if it has sealed a fragment.
+//!
+//! The task has to hash each piece anyway, so the holders skip their checksums. Only a piece with the wrong hash is read again with them.
 
 use bytes::Bytes;
-use kvorum_protocol::message::{GetRange, Nothing, Request, RequestOptions, Response, TaskKind};
+use kvorum_protocol::message::{
+    GetRange, Nothing, Request, RequestOptions, Response, TaskKind, UnverifiedRange,
+};
 use kvorum_protocol::{Actor, ContentHash, OperationId, Part, RecordKey};
 use kvorum_ring::NodeId;
 use kvorum_store::{FragmentHead, FragmentName};
@@ -15,6 +19,13 @@ use crate::bulk::task::{Progress, Question, Task, Turn};
 use crate::engine::Verdict;
 use crate::engine::planted::Planted;
 
+/// Who verifies the bytes of a read.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Verifier {
+    Task,
+    Holders,
+}
+
 pub(crate) struct Reconstruct {
     key: RecordKey,
     upload: Actor,
@@ -23,8 +34,8 @@ pub(crate) struct Reconstruct {
     moves: Vec<Move>,
     /// The hashes of the pieces that were written.
     pieces: Vec<ContentHash>,
-    /// A piece that was read, and waits until the previous one is written.
-    next: Option<Bytes>,
+    /// A piece that was read, with its hash. It waits until the previous one is written.
+    next: Option<(Bytes, ContentHash)>,
     is_sealing: bool,
 }
 
@@ -47,7 +58,7 @@ impl Reconstruct {
     }
 
     fn begin(&mut self, turn: &mut Turn<'_>) -> Progress {
-        self.read(turn);
+        self.read(turn, Verifier::Task);
         self.advance(turn)
     }
 
@@ -60,11 +71,14 @@ impl Reconstruct {
             let is_right = ContentHash::of_part(&self.pieces) == hash;
             return if is_right { self.seal(turn) } else { Progress::Done };
         }
-        self.next.take().map_or(Progress::Waiting, |bytes| self.write(turn, &bytes))
+        match self.next.take() {
+            Some((bytes, piece_hash)) => self.write(turn, &bytes, piece_hash),
+            None => Progress::Waiting,
+        }
     }
 
     /// Requests the next piece, if there is one.
-    fn read(&self, turn: &mut Turn<'_>) {
+    fn read(&self, turn: &mut Turn<'_>, verifier: Verifier) {
         let (Part { coding, length, .. }, piece) = (self.part, self.pieces.len() as u32);
         if piece == coding.pieces(length) {
             return;
@@ -73,17 +87,22 @@ impl Reconstruct {
         let (offset, part) = (piece * coding.piece_bytes, self.part);
         let length = coding.piece_length(length, piece);
         let options = RequestOptions::new(OperationId(0));
-        let upload = self.upload;
-        let range =
-            GetRange { bucket, key, upload, part, offset, length, options, unverified: false };
+        let (upload, unverified) = (self.upload, verifier == Verifier::Task);
+        let range = GetRange { bucket, key, upload, part, offset, length, options, unverified };
         turn.request = Some(Request::GetRange(range));
     }
 
-    fn write(&mut self, turn: &mut Turn<'_>, bytes: &Bytes) -> Progress {
+    /// Keeps a piece that was read, and writes it unless the previous one is still being written.
+    fn accept(&mut self, turn: &mut Turn<'_>, bytes: Bytes, hash: ContentHash) -> Progress {
+        self.next = Some((bytes, hash));
+        if turn.open.is_empty() { self.advance(turn) } else { Progress::Waiting }
+    }
+
+    fn write(&mut self, turn: &mut Turn<'_>, bytes: &Bytes, piece_hash: ContentHash) -> Progress {
         let Part { id: part, partition, coding, .. } = self.part;
-        let fragments = coding.encode(bytes);
+        let needs_parity = self.moves.iter().any(|(index, _)| *index >= coding.data);
+        let fragments = if needs_parity { coding.encode(bytes) } else { coding.split(bytes) };
         let (piece, piece_length) = (self.pieces.len() as u32, bytes.len() as u32);
-        let piece_hash = ContentHash::of_piece(bytes);
         self.pieces.push(piece_hash);
         *turn.alarm_ns = turn.now.after_ms(turn.options.hand_over_ms);
         self.moves.retain(|(_, node)| turn.reaches(*node));
@@ -97,7 +116,7 @@ impl Reconstruct {
         if self.moves.is_empty() {
             return Progress::Done;
         }
-        self.read(turn);
+        self.read(turn, Verifier::Task);
         Progress::Waiting
     }
 
@@ -140,8 +159,18 @@ impl Task for Reconstruct {
     fn on_response(&mut self, turn: &mut Turn<'_>, response: Response) -> Progress {
         match response {
             Response::Range(range) => {
-                self.next = Some(range.bytes);
-                if turn.open.is_empty() { self.advance(turn) } else { Progress::Waiting }
+                let hash = ContentHash::of_piece(&range.bytes);
+                self.accept(turn, range.bytes, hash)
+            }
+            Response::UnverifiedRange(UnverifiedRange { piece_hashes, bytes }) => {
+                let hash = ContentHash::of_piece(&bytes);
+                let offset = self.pieces.len() as u32 * self.part.coding.piece_bytes;
+                if self.part.has_piece(offset, hash, &piece_hashes) {
+                    return self.accept(turn, bytes, hash);
+                }
+                // The holder will now find its corrupt fragment, and the piece is decoded from others.
+                self.read(turn, Verifier::Holders);
+                Progress::Waiting
             }
             // The next round retries.
             _ => Progress::Done,

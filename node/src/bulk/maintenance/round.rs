@@ -9,8 +9,8 @@
 //! wait for them. A requested visit that has to defer a migration lets other work go next, because the holders that wait for the
 //! migration keep repeating their requests.
 //!
-//! For each margin only the first and last upload are stored, and all uploads between them are visited again. That takes constant memory,
-//! and a visit is cheap compared with a reconstruction. Failed work waits until a round defers it again.
+//! For each margin only the first and last upload are stored, which takes constant memory. The uploads between them are visited again,
+//! except those that another holder reconstructs. Failed work waits until a round defers it again.
 //!
 //! Several visits run at once, but never two of one upload. They begin in this order: a visit that cannot begin yet holds up the later ones.
 //!
@@ -273,7 +273,13 @@ impl Round {
 
     fn next_deferred(&mut self, holder: &Holder) -> Option<Visit> {
         let (margin, (upload, last)) = self.deferred.pop_first()?;
-        if let Some(next) = holder.next_upload(Some(upload)).filter(|next| *next <= last) {
+        let following = std::iter::successors(holder.next_upload(Some(upload)), |previous| {
+            holder.next_upload(Some(*previous))
+        });
+        let may_have_work = |upload: &UploadName| {
+            holder.unsettled().get(*upload).is_none_or(|entry| !entry.is_left_to_others)
+        };
+        if let Some(next) = following.take_while(|next| *next <= last).find(may_have_work) {
             self.deferred.insert(margin, (next, last));
         }
         Some(Visit { reconstructs: Some(margin), retries: true, ..Visit::survey(upload) })

@@ -18,6 +18,7 @@
 //! Remaining work is recorded in the backlog, and a new epoch ends the visit.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use kvorum_protocol::message::{Response, TaskKind};
 use kvorum_protocol::{Part, PartId, RecordKey};
@@ -76,6 +77,8 @@ struct Findings {
     is_unreadable: bool,
     /// Some holder has work to do, now or later.
     has_work: bool,
+    /// Another holder has to reconstruct fragments.
+    has_other_reconstructor: bool,
 }
 
 /// A part that has a local fragment or is listed in the value's manifest.
@@ -246,8 +249,11 @@ impl VisitUpload {
             return Progress::Done;
         }
         let lowest = found.values().filter_map(|holdings| holdings.keys().next()).min().copied();
-        let Findings { due, left, awaits, mut risk, lacking, is_unreadable, has_work } =
-            self.examine(turn, &key, &found);
+        let findings = self.examine(turn, &key, &found);
+        let is_left_to_others = findings.has_other_reconstructor && findings.due.is_empty();
+        let Findings { due, left, awaits, mut risk, lacking, is_unreadable, has_work, .. } =
+            findings;
+        self.cache_locations(turn, &found, &due);
         let placement = self.placement(turn, &key, &found, has_work);
         let before = turn.holder.unsettled().get(upload).map(|entry| entry.risk);
         let is_undecided = !self.is_value && !self.is_ending;
@@ -298,10 +304,20 @@ impl VisitUpload {
             entry.fragments = if is_awaited { left.max(is_repaired.into()) } else { 0 };
             entry.lacking = if is_repaired { lacking } else { BTreeSet::new() };
             (entry.risk, entry.is_counted) = (risk, is_counted);
-            entry.has_unreadable_headers = false;
+            (entry.has_unreadable_headers, entry.is_left_to_others) = (false, is_left_to_others);
             entry.needs_absent_nodes = is_unreadable && risk == Risk::Waiting;
         });
         self.conclude(turn, placement, due)
+    }
+
+    /// Spares the reads of this visit's reconstructions a survey of their own.
+    fn cache_locations(&self, turn: &mut Turn<'_>, found: &Locations, due: &[Due]) {
+        let reconstructs_now =
+            |due: &Due| due.margin < Margin::Whole && Some(due.margin) <= self.visit.reconstructs;
+        if due.iter().any(reconstructs_now) {
+            let places = found.iter().map(|(id, holdings)| (*id, pairs(holdings).collect()));
+            turn.locations.insert(turn.now, self.visit.upload, Arc::new(places.collect()));
+        }
     }
 
     /// The placement of a value that needs no work, if all members can compare it.
@@ -405,6 +421,7 @@ impl VisitUpload {
             }
             findings.left += plan.left;
             findings.awaits.extend(&plan.awaits);
+            findings.has_other_reconstructor |= plan.reconstructor.is_some();
             if !self.is_value && *need == Need::Yes {
                 // An open upload need not be in that holder's backlog, because its parts also lack fragments while they are being sealed.
                 findings.awaits.extend(plan.reconstructor);

@@ -3,7 +3,7 @@
 //! They only spare a restart its visits, and the bulk machine validates them. So nothing is synced, and no error stops the node.
 
 use std::fs;
-use std::io;
+use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 use std::sync::mpsc::{SyncSender, sync_channel};
 use std::thread::{self, JoinHandle};
@@ -61,11 +61,29 @@ impl PlacementWriter {
 
 fn write(directory: &Path, slice: u16, bytes: &[u8]) -> io::Result<()> {
     let path = directory.join(format!("{slice:03x}"));
-    match fs::write(&path, bytes) {
+    // ext4 would write a file to the disk at once if it was first truncated to nothing.
+    let open = || fs::File::options().write(true).create(true).truncate(false).open(&path);
+    let mut file = match open() {
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
             fs::create_dir(directory)?;
-            fs::write(&path, bytes)
+            open()?
         }
-        written => written,
+        opened => opened?,
+    };
+    file.write_all(bytes)?;
+    file.set_len(bytes.len() as u64)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{read_placements, write};
+
+    #[test]
+    fn a_shorter_slice_replaces_all_of_a_longer_one() {
+        let parent = tempfile::tempdir().unwrap();
+        let directory = parent.path().join("placements");
+        write(&directory, 7, b"the longer one").unwrap();
+        write(&directory, 7, b"short").unwrap();
+        assert_eq!(Vec::from_iter(read_placements(&directory)), ["short"]);
     }
 }

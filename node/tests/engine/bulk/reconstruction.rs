@@ -4,7 +4,7 @@ use bytes::Bytes;
 use kvorum_node::limits::CONCURRENT_REPAIRS;
 use kvorum_protocol::message::GetValue;
 use kvorum_protocol::{Actor, Dot, Manifest, Part};
-use kvorum_store::{Files, FragmentJob, open_fragments};
+use kvorum_store::{Files, FragmentDone, FragmentJob, open_fragments};
 
 use super::{MINUTES, Nodes, PIECE, value};
 
@@ -73,4 +73,28 @@ fn what_cannot_be_reconstructed_is_tried_once_in_a_round() {
     nodes.pass(MINUTES / 2, None);
     // Each is tried after the check of its start, and in the round that follows. Visits that end late may repeat a few.
     assert!((20..30).contains(&nodes.moved), "{}", nodes.moved);
+}
+
+#[test]
+fn a_reconstruction_finds_a_corrupt_source_without_waiting_for_the_scrub() {
+    for (corrupt, lost) in [(0, 5), (3, 1)] {
+        let mut nodes = Nodes::new(6);
+        let part = store_values(&mut nodes, 1)[0];
+        nodes.pass(MINUTES / 10, None);
+        let name_at =
+            |nodes: &Nodes, node: usize| open_fragments(&*nodes.nodes[node].files).unwrap()[0];
+        let holder_of = |index| (0..6).find(|node| name_at(&nodes, *node).index == index).unwrap();
+        let (corrupt, lost) = (holder_of(corrupt), holder_of(lost));
+        assert!(nodes.nodes[corrupt].files.flip(&name_at(&nodes, corrupt).to_string(), 12_400, 1));
+        lose(&mut nodes, lost, |_| true);
+        nodes.pass(MINUTES / 10, None);
+        assert_eq!(nodes.spread(&part), [1; 6]);
+        let expected = part.coding.encode(&value(PIECE));
+        for node in 0..6 {
+            let name = name_at(&nodes, node);
+            let exported = nodes.nodes[node].worker.run(FragmentJob::Export { name, piece: 0 });
+            let FragmentDone::Exported { bytes, .. } = exported else { panic!("{exported:?}") };
+            assert_eq!(bytes, expected[usize::from(name.index)]);
+        }
+    }
 }
