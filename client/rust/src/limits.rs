@@ -24,6 +24,9 @@ pub const WRITE_BATCH_BYTES: usize = 64 * 1024;
 /// value keeps the whole buffer allocated.
 pub const READ_BYTES: usize = 16 * 1024;
 
+/// The read buffer under a TLS connection. rustls alone would make one or more system calls for each record of 16 KiB.
+pub(crate) const TLS_READ_BYTES: usize = 128 * 1024;
+
 /// The connect timeout, including the handshake. Short, because connecting takes milliseconds on a LAN and other nodes can be tried.
 pub const CONNECT_PATIENCE: Duration = Duration::from_secs(2);
 

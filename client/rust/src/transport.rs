@@ -12,13 +12,14 @@ use kvorum_protocol::AccessToken;
 use kvorum_protocol::message::{Features, Hello};
 use kvorum_ring::NodeId;
 use rustls::pki_types::ServerName;
-use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::io::{AsyncRead, AsyncWrite, BufReader};
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 
 use crate::endpoint::{Endpoint, Transport};
 use crate::error::ConnectError;
 use crate::identity::Identity;
+use crate::limits;
 
 #[cfg(test)]
 pub(crate) use names::Lookup;
@@ -124,7 +125,8 @@ impl Dialler {
             return self.quic.open(address, &name, &identity).await;
         }
         let name = ServerName::try_from(name).map_err(|_| ConnectError::NodeIdNeeded)?;
-        let tls = TlsConnector::from(identity.tls()).connect(name, connect(address).await?);
+        let socket = BufReader::with_capacity(limits::TLS_READ_BYTES, connect(address).await?);
+        let tls = TlsConnector::from(identity.tls()).connect(name, socket);
         let stream = tls.await.map_err(|error| {
             certificate::in_io(&error)
                 .unwrap_or_else(|| ConnectError::Tls(error.to_string().into()))
