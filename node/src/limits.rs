@@ -278,7 +278,7 @@ pub const REBUILD_RECORDS: usize = 128;
 pub const IDLE_REBUILD_RECORDS: usize = 512;
 
 /// How long a rebuild waits before it retries a write that the store refused, in milliseconds.
-pub const REBUILD_PAUSE_MS: u64 = 50;
+pub const REBUILD_PAUSE_MS: u64 = 20;
 
 /// How long a rebuild waits for a page, in milliseconds. The source serves its own clients first, and gossip reports if it dies.
 pub const REBUILD_SILENCE_MS: u64 = 30_000;

@@ -207,6 +207,9 @@ pub trait Index: Send + Sync + 'static {
     /// A non-blocking [`Index::get`]. Returns `None` if it would block or fail.
     fn get_at_once(&self, key: &[u8]) -> Option<Option<IndexEntry>>;
 
+    /// A hint that these keys are about to be looked up. It never blocks.
+    fn prefetch(&self, _keys: &[Vec<u8>]) {}
+
     /// Applies a batch. Either all of it or nothing survives a crash, and batches survive in order: a later one never without an earlier
     /// one.
     ///

@@ -86,6 +86,9 @@ pub const INDEX_BATCH: usize = 4_096;
 /// One-off keys (written once) that are indexed together: few enough that their records are still in the CPU cache.
 pub const FED_EARLY: usize = 2_048;
 
+/// How many such groups of copied records may wait for the indexer. They keep it busy while the copy pauses.
+pub const COPIED_AHEAD: usize = 4;
+
 /// An index job is applied in this many portions. Lookups block while a portion is applied.
 pub const INDEX_PORTIONS: usize = 8;
 
@@ -254,7 +257,7 @@ pub const SEQUENCE_JUMP: u64 = 1 << 20;
 pub const PAGE_BYTES: usize = 4 * 1024;
 
 /// The size at which a page of the index's second order is split. Smaller pages are quicker to change, but each has a fixed overhead.
-pub const ORDERED_PAGE_BYTES: usize = 2 * 1024;
+pub const ORDERED_PAGE_BYTES: usize = 1024;
 
 /// Estimated index memory of a typical key. A longer key is estimated at its length.
 pub const KEY_BYTES: u64 = 64;

@@ -247,9 +247,13 @@ impl Shard {
         self.submit_with(now, request, &|_, _| None);
     }
 
-    /// Prepares the processor's cache for requests that are about to be submitted. This only saves time.
-    pub fn prefetch<'a>(&self, requests: impl Iterator<Item = &'a StoreRequest>) {
-        self.table.prefetch_requests(requests);
+    /// Prepares the processor's cache for requests that are about to be submitted. This only saves time. Returns the keys for
+    /// [`Reader::prefetch`](crate::Reader::prefetch), which the table lacks.
+    pub fn prefetch<'a>(
+        &self,
+        requests: impl Iterator<Item = &'a StoreRequest>,
+    ) -> Vec<&'a RecordKey> {
+        self.table.prefetch_requests(requests)
     }
 
     pub(crate) fn submit_with(&mut self, now: Now, request: StoreRequest, load: LoadAtOnce<'_>) {

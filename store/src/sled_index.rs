@@ -181,6 +181,13 @@ impl Index for SledIndex {
         entry_in(&memory.pages, key).ok()
     }
 
+    fn prefetch(&self, keys: &[Vec<u8>]) {
+        let Ok(memory) = self.memory.try_read() else { return };
+        for keys in keys.chunks(LOOKUPS_AT_ONCE) {
+            memory.pages.get_all(keys);
+        }
+    }
+
     fn apply(&self, batch: &IndexBatch) -> Result<(), IndexError> {
         let changes = Page::several(batch.changes.iter().map(|(key, entry)| {
             let mut value = Vec::with_capacity(64);

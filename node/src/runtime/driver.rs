@@ -194,7 +194,7 @@ impl Driver {
     fn turn(&mut self, work: impl FnOnce(&mut Driver, Now)) {
         let now = self.parts.clock.now();
         work(self, now);
-        self.parts.shard.prefetch(self.parts.engine.queued_store_requests());
+        self.parts.workers.prefetch(&self.parts.shard, self.parts.engine.queued_store_requests());
         self.settle(now);
         if self.check_lost_stores(now) {
             self.settle(now);

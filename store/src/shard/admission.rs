@@ -66,6 +66,9 @@ impl Shard {
             // An index without space will not catch up soon.
             return Err(if self.feed.is_full() { StoreRefusal::DiskFull } else { OVERLOADED });
         }
+        if matches!(write, StoreWrite::Copy { .. }) && self.is_copy_ahead() {
+            return Err(OVERLOADED);
+        }
         if let Some(hint) = hint
             && self.has_no_place_for(hint, bytes)
             && !Planted::BearingDropped.is_armed(self.options.planted)

@@ -415,7 +415,7 @@ impl Shard {
             entry.body = body.clone();
         }
         if entry.fed_by == 0 && entry.placed() == entry.indexed {
-            self.feed.note_one_off_key(slot, &self.options);
+            self.feed.note_one_off_key(slot, entry.is_transient, &self.options);
         }
         if let Some(before) = entry.synced.replace(Synced { placed, body }) {
             self.segments.release(before.placed.location);

@@ -68,11 +68,19 @@ pub(super) enum LogReader {
     Stream(Token),
 }
 
+#[derive(Clone, Copy, Debug)]
+struct OneOffKey {
+    slot: Slot,
+    is_copy: bool,
+}
+
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Feed {
     sweep: Option<Sweep>,
-    /// The slots of one-off keys, oldest first. A sweep may have indexed them already, and the slots may have been reused.
-    one_off_keys: VecDeque<Slot>,
+    /// Oldest first. A sweep may have indexed them already, and their slots may have been reused.
+    one_off_keys: VecDeque<OneOffKey>,
+    /// The number of copied records among them.
+    queued_copies: usize,
     /// The highest synced sequence when the current pass over the backlog began.
     began_at: u64,
     /// Every removal marker up to this sequence is indexed.
@@ -97,9 +105,10 @@ pub(crate) struct Feed {
 
 impl Feed {
     /// Queues a key whose first write is synced. If the queue is full, a sweep indexes it instead.
-    pub(super) fn note_one_off_key(&mut self, slot: Slot, options: &ShardOptions) {
+    pub(super) fn note_one_off_key(&mut self, slot: Slot, is_copy: bool, options: &ShardOptions) {
         if self.one_off_keys.len() < options.unindexed_records / 2 {
-            self.one_off_keys.push_back(slot);
+            self.one_off_keys.push_back(OneOffKey { slot, is_copy });
+            self.queued_copies += usize::from(is_copy);
         }
     }
 
@@ -184,6 +193,13 @@ impl Shard {
         many || large || self.life == Life::Closing
     }
 
+    /// Whether a copy should pause until the indexer has caught up. Otherwise its records would fill the table, and leave the CPU cache
+    /// before they are indexed. A backlog that is filling up anyway is no reason to prefer other writes.
+    pub(super) fn is_copy_ahead(&self) -> bool {
+        let most = limits::COPIED_AHEAD * self.options.fed_early;
+        self.feed.queued_copies > most && self.feed.busy && !self.feeds_all()
+    }
+
     fn feed_job(&mut self) -> Option<Indexing> {
         // Wrap around once, because the only keys left may be before the cursor.
         let mut rounds = if self.feeds_all() { 2 } else { 1 };
@@ -210,12 +226,13 @@ impl Shard {
     }
 
     fn one_off_keys_job(&mut self) -> Option<Indexing> {
-        let Feed { one_off_keys, in_flight, changes, .. } = &mut self.feed;
+        let Feed { one_off_keys, queued_copies, in_flight, changes, .. } = &mut self.feed;
         if one_off_keys.len() < self.options.fed_early {
             return None;
         }
         let oldest = one_off_keys.drain(..one_off_keys.len().min(self.options.index_batch));
-        let waiting = oldest.filter_map(|slot| {
+        let waiting = oldest.filter_map(|OneOffKey { slot, is_copy }| {
+            *queued_copies -= usize::from(is_copy);
             let entry = self.table.get_mut(slot)?;
             (entry.noted.is_some() && entry.feeds_index()).then(|| (Region::of(&entry.key), slot))
         });

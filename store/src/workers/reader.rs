@@ -90,6 +90,13 @@ impl<F: Files, I: Index> Reader<F, I> {
         shard.submit_with(now, request, &|key, need| self.load_at_once(key, need));
     }
 
+    /// Prepares the processor's cache for the inline loads of these keys. This only saves time, by overlapping their cache misses.
+    pub fn prefetch(&self, keys: &[&RecordKey]) {
+        if keys.len() > 1 {
+            self.index.prefetch(&Vec::from_iter(keys.iter().map(|key| key.to_index_bytes())));
+        }
+    }
+
     /// A non-blocking load. A failure here is not treated as corruption.
     fn load_at_once(&self, key: &RecordKey, need: Need) -> Option<Loaded> {
         let entry = match without_reading(self.index.get_at_once(&key.to_index_bytes())?, need) {

@@ -1,11 +1,11 @@
 //! Digests served from the index without reading the record, and the index's memory limit.
 
 use kvorum_protocol::{Change, Replaces};
-use kvorum_store::limits::KEY_BYTES;
+use kvorum_store::limits::{COPIED_AHEAD, KEY_BYTES};
 use kvorum_store::memory_index::MemoryDisk;
 use kvorum_store::sim_files::SimFiles;
 use kvorum_store::{
-    Index, IndexBatch, IndexEntry, IndexOpener, ReadError, ShardOptions, StoreRefusal,
+    Index, IndexBatch, IndexEntry, IndexOpener, Job, ReadError, ShardOptions, StoreRefusal,
     StoreRequest, StoreWrite, Upkeep,
 };
 
@@ -121,6 +121,43 @@ fn keys_that_were_written_once_are_fed_early_and_those_written_again_wait() {
         backlogs.push(store.opened.shard.stats().index_backlog);
     }
     assert_eq!(backlogs, [1, 2, 3, 0, 1, 2, 3, 4]);
+}
+
+#[test]
+fn a_copy_pauses_while_the_indexer_is_behind_and_other_writes_continue() {
+    let options = ShardOptions {
+        fed_early: 2,
+        checkpoint_bytes: 1 << 20,
+        table_bytes: 1 << 20,
+        ..ShardOptions::small()
+    };
+    let mut store = Store::open(&SimFiles::new(), &MemoryDisk::new(), options, 1).unwrap();
+    store.put("source", "value");
+    let set = store.get_set("source").unwrap();
+    let mut index_job = None;
+    let mut copy = |store: &mut Store, number: usize| {
+        let token = store.apply(&format!("k{number}"), StoreWrite::Copy { set: set.clone() });
+        while let Some(job) = store.poll_job() {
+            match job {
+                Job::Index(_) => index_job = Some(job),
+                job => store.run(job),
+            }
+        }
+        store.outcome(token)
+    };
+    let accepted = (0..30).take_while(|number| copy(&mut store, *number).durable).count();
+    assert!((2 * COPIED_AHEAD..20).contains(&accepted), "{accepted}");
+    assert!(matches!(copy(&mut store, accepted).refused, Some(StoreRefusal::Overloaded { .. })));
+
+    let put = store.put("client", "value");
+    store.settle();
+    assert!(store.outcome(put).durable);
+
+    store.run(index_job.unwrap());
+    store.settle();
+    let resumed = store.apply("resumed", StoreWrite::Copy { set });
+    store.settle();
+    assert!(store.outcome(resumed).durable);
 }
 
 #[test]

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::sync::mpsc::{Receiver, SyncSender, TrySendError, sync_channel};
 use std::thread::{self, JoinHandle};
 
+use kvorum_protocol::RecordKey;
 use kvorum_store::{
     CommitJob, Committer, CompactJob, Compactor, Done, Files, Index, IndexJob, Indexer, Job, Now,
     ReadJob, Reader, Shard, StoreRequest,
@@ -27,6 +28,7 @@ pub(crate) enum WorkerReport<D = Done> {
 }
 
 type Submit = dyn Fn(&mut Shard, Now, StoreRequest);
+type Prefetch = dyn Fn(&[&RecordKey]);
 
 /// Queues to the threads.
 pub(crate) struct Workers {
@@ -37,6 +39,7 @@ pub(crate) struct Workers {
     next_reader: usize,
     /// A reader for the driver's own thread.
     at_once: Box<Submit>,
+    prefetch: Box<Prefetch>,
     threads: Vec<JoinHandle<()>>,
     watchdog: Watchdog,
 }
@@ -78,10 +81,31 @@ impl Workers {
         let using = [&index.heartbeat, &compact.heartbeat].into_iter();
         let using = using.chain(readers.iter().map(|reader| &reader.heartbeat)).cloned().collect();
         let watchdog = Watchdog::start(using, remove_index)?;
+        let prefetcher = reader.clone();
+        let prefetch = Box::new(move |keys: &[&RecordKey]| prefetcher.prefetch(keys));
         let at_once = Box::new(move |shard: &mut Shard, now, request| {
             reader.submit_at_once(shard, now, request)
         });
-        Ok(Workers { commit, index, compact, readers, next_reader: 0, at_once, threads, watchdog })
+        Ok(Workers {
+            commit,
+            index,
+            compact,
+            readers,
+            next_reader: 0,
+            at_once,
+            prefetch,
+            threads,
+            watchdog,
+        })
+    }
+
+    /// Prepares the processor's cache for requests that are about to be submitted.
+    pub(crate) fn prefetch<'a>(
+        &self,
+        shard: &Shard,
+        requests: impl Iterator<Item = &'a StoreRequest>,
+    ) {
+        (self.prefetch)(&shard.prefetch(requests));
     }
 
     /// Submits a request to the shard, together with its record if that can be read from memory.
@@ -113,8 +137,10 @@ impl Workers {
 
     /// Joins the threads once they have finished their queued jobs, which closes the files.
     pub(crate) fn stop(self) {
-        let Workers { commit, index, compact, readers, at_once, threads, watchdog, .. } = self;
-        drop((commit, index, compact, readers, at_once));
+        let Workers {
+            commit, index, compact, readers, at_once, prefetch, threads, watchdog, ..
+        } = self;
+        drop((commit, index, compact, readers, at_once, prefetch));
         for thread in threads {
             // A panic was reported when it happened.
             let _ = thread.join();

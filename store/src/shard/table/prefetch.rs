@@ -8,7 +8,7 @@ use std::hash::BuildHasher;
 use std::hint::black_box;
 use std::sync::Arc;
 
-use kvorum_protocol::Record;
+use kvorum_protocol::{Record, RecordKey};
 use smallvec::SmallVec;
 
 use super::{Entry, Slot, Table};
@@ -20,21 +20,25 @@ const CACHE_LINE_BYTES: usize = 64;
 type Group<T> = SmallVec<[T; PREFETCHED_KEYS]>;
 
 impl Table {
-    /// Prefetches what the first of these requests will read.
-    pub(crate) fn prefetch_requests<'a>(&self, requests: impl Iterator<Item = &'a StoreRequest>) {
+    /// Prefetches what the first of these requests will read. Returns those of their keys that the table lacks.
+    pub(crate) fn prefetch_requests<'a>(
+        &self,
+        requests: impl Iterator<Item = &'a StoreRequest>,
+    ) -> Vec<&'a RecordKey> {
         let mut lookups = Group::new();
         for request in requests.take(PREFETCHED_KEYS) {
             if let Some(key) = request.key() {
                 // An entry remembers its record's digest.
                 let reads_record = !matches!(request, StoreRequest::Digest { .. });
-                lookups.push((self.hasher.hash_one(key), reads_record));
+                lookups.push((key, self.hasher.hash_one(key), reads_record));
             }
         }
-        let mut candidates = Group::new();
-        for &(hash, reads_record) in &lookups {
+        let (mut candidates, mut missing) = (Group::new(), Vec::new());
+        for &(key, hash, reads_record) in &lookups {
             // The first candidate is nearly always the key's entry. Comparing the keys would wait for its cache miss.
-            if let Some(slot) = self.map.find(hash, |_| true) {
-                candidates.push((Slot(*slot), reads_record));
+            match self.map.find(hash, |_| true) {
+                Some(slot) => candidates.push((Slot(*slot), reads_record)),
+                None => missing.push(key),
             }
         }
         let mut records = Group::new();
@@ -47,6 +51,7 @@ impl Table {
         }
         prefetch_records(&records);
         prefetch_encodings(&records);
+        missing
     }
 
     /// Prefetches the records in the first of these slots, without their values.
