@@ -4,8 +4,10 @@ import itertools
 import math
 import os
 import random
+import re
 import signal
 import time
+from datetime import datetime
 from unittest import mock
 
 from deployment import cpu_s
@@ -53,6 +55,11 @@ class Values:
         self.cluster.start_node("n1")
         return self.setup.seconds_until(self.cluster.is_healthy)
 
+    def seconds_since_index_loaded(self):
+        """Since the last start of a node has opened its store. That takes longer with more keys, whatever their values."""
+        times = re.findall(r"^(\S+) .* store open ", (self.cluster.dir / "log").read_text(), re.MULTILINE)
+        return time.time() - datetime.fromisoformat(times[-1]).timestamp()
+
     def idle(self):
         cluster, seconds = self.cluster, self.setup.shrunk(IDLE_S)
         cpu, sent = cpu_s(cluster.pids()), cluster.metric("kvorum_peer_sent_bytes_total")
@@ -66,11 +73,18 @@ class Values:
         self.cluster.stop_node("n1")
         before = self.cluster.metric(VISITS)
         seconds = self.start_n1()
-        return {"restart: s until healthy": seconds, "restart: visits": self.cluster.metric(VISITS) - before}
+        return {
+            "restart: s until healthy": seconds,
+            "restart: s of that after loading the index": self.seconds_since_index_loaded(),
+            "restart: visits": self.cluster.metric(VISITS) - before,
+        }
 
     def kill(self):
         self.cluster.stop_node("n1", signal.SIGKILL)
-        return {"kill -9: s until healthy": self.start_n1()}
+        return {
+            "kill -9: s until healthy": self.start_n1(),
+            "kill -9: s of that after loading the index": self.seconds_since_index_loaded(),
+        }
 
     def put_and_delete(self):
         """The CPU time includes the checks that follow the puts."""
