@@ -12,10 +12,13 @@
 //! The parts belong to an *upload*, identified by a dedicated actor in the key's record. The actor's first event opens the upload, and its
 //! second stores the [`Manifest`]. See [`Large`].
 
+mod decode;
+
 use bytes::{Bytes, BytesMut};
 use kvorum_ring::{NodeId, PartitionId};
-use reed_solomon_simd::{ReedSolomonDecoder, ReedSolomonEncoder};
+use reed_solomon_simd::ReedSolomonEncoder;
 
+use crate::large::decode::Decoder;
 use crate::limits;
 
 /// The random id of one attempt to store a part. A resent part gets a new id, so no id is ever written twice.
@@ -282,10 +285,8 @@ impl Coding {
 
     /// Reconstructs a range of the k data fragments from the same range of any k fragments, given with their indices. The range starts at a
     /// multiple of [`limits::CELL_BYTES`] and ends at one or at the fragment's end. Returns `None` for too few or unequal inputs.
-    ///
-    /// Setting up a decoder costs more than decoding a cell. The code treats each 64 bytes independently, so one decoder handles all cells.
     pub fn restore(&self, found: &[(u8, Bytes)]) -> Option<Vec<Bytes>> {
-        let (data, parity) = (usize::from(self.data), usize::from(self.parity));
+        let data = usize::from(self.data);
         let length = found.first()?.1.len();
         if found.len() < data || found.iter().any(|(_, bytes)| bytes.len() != length) {
             return None;
@@ -296,16 +297,11 @@ impl Coding {
         if let all @ Some(_) = (0..self.data).map(own).collect() {
             return all;
         }
-        let mut decoder = ReedSolomonDecoder::new(data, parity, length).ok()?;
-        for (index, bytes) in found {
-            match usize::from(*index) {
-                index if index < data => decoder.add_original_shard(index, bytes).ok()?,
-                index => decoder.add_recovery_shard(index - data, bytes).ok()?,
-            }
+        if length == 0 || length % 2 == 1 || self.fragments() > limits::FRAGMENTS {
+            return None;
         }
-        let decoded = decoder.decode().ok()?;
-        let computed =
-            |index: u8| decoded.restored_original(index.into()).map(Bytes::copy_from_slice);
-        (0..self.data).map(|index| own(index).or_else(|| computed(index))).collect()
+        let decoder = Decoder::new(*self, &found[..data])?;
+        let fragment = |index| own(index).unwrap_or_else(|| decoder.data_fragment(index));
+        Some((0..self.data).map(fragment).collect())
     }
 }

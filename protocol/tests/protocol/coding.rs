@@ -65,6 +65,34 @@ fn a_range_of_cells_is_restored_from_the_same_range_of_others() {
 }
 
 #[test]
+fn the_widest_codes_give_a_piece_back_from_fragments_in_any_order() {
+    for coding in [coding(31, 1), coding(16, 16), coding(1, 31), coding(10, 4)] {
+        let k = usize::from(coding.data);
+        for fragment_length in [2, 62, 64, 66, 8_192, 8_194] {
+            let piece = piece(k * fragment_length);
+            let mut found = Vec::from_iter((0..).zip(coding.encode(&piece)));
+            found.reverse();
+            for _ in 0..found.len() {
+                let restored = coding.restore(&found[..k]).unwrap();
+                assert_eq!(restored.concat(), piece, "{coding:?} {fragment_length}");
+                found.rotate_left(1);
+            }
+        }
+    }
+}
+
+#[test]
+fn fragments_that_do_not_belong_together_restore_nothing() {
+    let coding = coding(2, 2);
+    let restore =
+        |indices: [u8; 2], length| coding.restore(&indices.map(|index| (index, piece(length))));
+    assert!(restore([1, 3], 10).is_some());
+    for (indices, length) in [([3, 3], 10), ([1, 4], 10), ([1, 3], 9), ([1, 3], 0)] {
+        assert_eq!(restore(indices, length), None, "{indices:?} {length}");
+    }
+}
+
+#[test]
 fn a_part_has_the_hash_of_its_pieces_and_knows_their_lengths() {
     let coding = coding(4, 2);
     let length = (2 << 20) + 5;
