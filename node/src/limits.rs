@@ -345,6 +345,9 @@ pub const HOLDER_AVOIDED_MS: u64 = 10_000;
 /// Fragment jobs queued for a node's disk. Each holds at most a megabyte.
 pub const FRAGMENT_JOBS: usize = 256;
 
+/// No visit begins while this many of them remove files. That leaves the rest of the queue to reads and writes.
+pub const QUEUED_REMOVALS: usize = FRAGMENT_JOBS / 8;
+
 /// Uploads in the fragment location cache.
 pub const LOCATED_UPLOADS: usize = 64;
 

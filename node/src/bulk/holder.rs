@@ -76,6 +76,8 @@ struct PendingJob {
     is_sharing: bool,
     /// The job writes or seals a fragment.
     is_writing: bool,
+    /// The job removes the files of dropped fragments.
+    is_removing: bool,
 }
 
 /// The fragments on this node's disk.
@@ -560,7 +562,8 @@ impl Holder {
         };
         let is_sharing = matches!(job, FragmentJob::Share { .. });
         let is_writing = matches!(job, FragmentJob::Write { .. } | FragmentJob::Seal { .. });
-        self.next_job(PendingJob { requester: Some(requester), name, is_sharing, is_writing })
+        let requester = Some(requester);
+        self.next_job(PendingJob { requester, name, is_sharing, is_writing, is_removing: false })
     }
 
     /// Whether a job writes or seals a fragment.
@@ -577,8 +580,14 @@ impl Holder {
     /// Returns a job that removes the files of dropped fragments, if there are any.
     pub(crate) fn remove_dropped(&mut self) -> Option<(u64, FragmentJob)> {
         let names = std::mem::take(&mut self.dropped);
-        let job = (!names.is_empty()).then(|| self.next_job(PendingJob::default()))?;
+        let pending = PendingJob { is_removing: true, ..PendingJob::default() };
+        let job = (!names.is_empty()).then(|| self.next_job(pending))?;
         Some((job, FragmentJob::Remove { names }))
+    }
+
+    /// Whether visits must wait for the disk. A visit does not wait for its own removals, so many visits could fill the queue of jobs.
+    pub(crate) fn is_behind_with_removals(&self) -> bool {
+        self.jobs.values().filter(|job| job.is_removing).count() >= limits::QUEUED_REMOVALS
     }
 
     /// Handles a finished disk job. Returns the reply and its recipient.

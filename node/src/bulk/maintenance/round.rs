@@ -131,8 +131,9 @@ impl Round {
         if self.passes.is_some() { limits::CONCURRENT_VISITS } else { 1 }
     }
 
-    fn is_full(&self) -> bool {
-        self.running.len() >= self.most_visits()
+    fn may_visit(&self, holder: &Holder) -> bool {
+        let has_room = self.running.len() < self.most_visits();
+        has_room && !holder.is_idle() && !holder.is_behind_with_removals()
     }
 
     /// Reconstruction and migration take memory and bandwidth, so fewer visits may do them.
@@ -142,9 +143,9 @@ impl Round {
             && (visit.reconstructs.is_none() || working.count() < limits::CONCURRENT_REPAIRS)
     }
 
-    /// When the next visit is due, in monotonic nanoseconds. `None` if a running one has to end first.
+    /// When the next visit is due, in monotonic nanoseconds. `None` if a running one or a removal has to end first.
     pub(crate) fn next_ns(&self, holder: &Holder) -> Option<u64> {
-        if self.is_full() || holder.is_idle() {
+        if !self.may_visit(holder) {
             return None;
         }
         if let Some(next) = &self.held_up {
@@ -166,7 +167,7 @@ impl Round {
         is_changing: bool,
         holder: &Holder,
     ) -> Option<Visit> {
-        if self.is_full() || holder.is_idle() {
+        if !self.may_visit(holder) {
             return None;
         }
         let next =

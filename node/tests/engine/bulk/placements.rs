@@ -5,6 +5,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use kvorum_node::bulk::{Bulk, BulkInput, BulkMessage, BulkOptions, row};
 use kvorum_node::engine::{ClientId, ClusterView, Verdict};
+use kvorum_node::limits::FRAGMENT_JOBS;
 use kvorum_protocol::Actor;
 use kvorum_protocol::message::{Features, GetRange, LocatePart, Request, Response};
 use kvorum_store::{Files, FragmentJob, open_fragments};
@@ -269,4 +270,30 @@ fn a_silent_preferred_holder_delays_a_read_only_once() {
     let until_ns = nodes.now.after_ms(nodes.options.patience_ms);
     assert_eq!(nodes.range(reader, &part, 0, PIECE).unwrap(), value(PIECE));
     assert!(nodes.now.mono_ns <= until_ns);
+}
+
+#[test]
+fn many_deletes_on_a_slow_disk_neither_refuse_reads_nor_wait_for_a_round() {
+    let deleted = 2 * FRAGMENT_JOBS as u64;
+    let mut nodes = nodes_of(3);
+    let parts = store_values(&mut nodes, deleted + 1);
+    nodes.pass(MINUTES + SOON, None);
+    for upload in (0..=deleted).filter(|upload| Actor(*upload) != UPLOAD) {
+        nodes.replace(upload, 0);
+    }
+    let mut removals = Vec::new();
+    for _ in 0..SOON / 100 {
+        while let Some(flight) = nodes.in_flight.pop_front() {
+            match flight {
+                Flight::Disk { what: FragmentJob::Remove { .. }, .. } => removals.push(flight),
+                flight => nodes.arrive(flight),
+            }
+        }
+        nodes.tick(100);
+    }
+    assert!(!removals.is_empty());
+    assert_eq!(nodes.range(0, &parts[UPLOAD.0 as usize], 0, PIECE), Ok(value(PIECE)));
+    nodes.in_flight.extend(removals);
+    nodes.pass(SOON, None);
+    assert_eq!(nodes.fragments(), 6);
 }
