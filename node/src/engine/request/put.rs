@@ -164,9 +164,8 @@ impl Put {
         context: &RequestContext<'_>,
         request: Relay,
     ) -> Put {
-        // A wiped node may have forgotten that it is no owner any more, and the session's reads would never ask it.
-        let needs_peer = write.session.is_some() && context.may_be_outdated;
-        let w = if needs_peer { write.w.max(write.place.n().min(2)) } else { write.w };
+        // A wiped node may have forgotten that it has left the cluster. It would stop with the only copy when it learns that.
+        let w = if context.may_be_outdated { write.w.max(write.place.n().min(2)) } else { write.w };
         let mut owners = write.place.quorum(w, |node| context.reaches(node));
         owners.planted = context.planted;
         let mut copies = match write.place.owners.contains(&context.me) {
