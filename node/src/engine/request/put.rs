@@ -164,7 +164,8 @@ impl Put {
         context: &RequestContext<'_>,
         request: Relay,
     ) -> Put {
-        // A wiped node may have forgotten that it has left the cluster. It would stop with the only copy when it learns that.
+        // A wiped node may have forgotten that it is no owner any more. A session's reads would never ask it. If it has left the cluster,
+        // it would stop with the only copy when it learns that.
         let w = if context.may_be_outdated { write.w.max(write.place.n().min(2)) } else { write.w };
         let mut owners = write.place.quorum(w, |node| context.reaches(node));
         owners.planted = context.planted;
