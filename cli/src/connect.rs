@@ -153,7 +153,7 @@ fn config(found: &ClusterAccess, options: &ConnectionArguments) -> Config {
 /// The failure when a node answered, but could not decide on the token.
 fn unchecked_token(endpoint: &Endpoint, cause: &ConnectError) -> Failure {
     Failure::unavailable(format!("{endpoint} cannot check the access token: {cause}")).advise(
-        "The token may be new or wrong. Retry when more members are up. kv status with an operator's certificate shows which are down.",
+        "The token may be new, expired or wrong. Retry when more members are up. kv status with an operator's certificate shows which are down.",
     )
 }
 

@@ -8,13 +8,18 @@
 //!
 //! **Not here:** creating and distributing tokens, which the catalog does.
 
+use std::ops::RangeInclusive;
+
 use kvorum_protocol::message::{
-    AccessRefusal, BatchGet, BatchGetState, CatalogList, ListVersions, Needed, Repair, RepairTarget,
+    AccessRefusal, BatchGet, BatchGetState, CatalogList, ListVersions, Needed, OwnerCause, Repair,
+    RepairTarget,
 };
 use kvorum_protocol::{
     ACL_TAG, BucketName, Grant, Request, RequestError, Rights, ShownToken, TokenId, VersionEdit,
 };
+use kvorum_ring::NodeId;
 
+use crate::catalog::intent::unavailable;
 use crate::catalog::{TokenEntry, TokenTable};
 
 /// The credential that a client presented to the transport.
@@ -205,6 +210,25 @@ impl AccessTokens {
             return Err(AccessRefusal::Revoked);
         }
         if known.has_expired(now_ms) { Err(AccessRefusal::Expired) } else { Ok(()) }
+    }
+}
+
+/// Runs a `check` of a token at cluster time, which ends the range of possible times.
+///
+/// A token that has expired then, but not at the earliest time, is not accepted, because one slow clock could extend it. Nor is it refused
+/// for good, because most of the known clocks may be fast. The client gets an error that it retries.
+pub(crate) fn check_at_uncertain_time<T>(
+    me: NodeId,
+    times_ms: RangeInclusive<u64>,
+    check: impl Fn(u64) -> Result<T, RequestError>,
+) -> Result<T, RequestError> {
+    match check(*times_ms.end()) {
+        Err(RequestError::Unauthenticated { reason: AccessRefusal::Expired })
+            if check(*times_ms.start()).is_ok() =>
+        {
+            Err(unavailable(me, OwnerCause::ClockSkew))
+        }
+        checked => checked,
     }
 }
 

@@ -142,7 +142,8 @@ def test_two_restores_at_the_same_time_keep_a_null_delete_marker(cluster):
         assert {len(copy.versions(key)) for key in keys} == {3}
 
 
-def test_a_restore_undoes_no_delete_that_it_meets(cluster):
+def restore_of_long_history(cluster, *options):
+    """Starts a slow restore into the bucket ``copy``, and waits for its first version."""
     site = cluster(1)
     for name in "docs", "copy":
         site.kv("bucket", "create", name, "--rule", "consensus", "--versioning", "enabled")
@@ -152,11 +153,37 @@ def test_a_restore_undoes_no_delete_that_it_meets(cluster):
     site.kv("backup", "create", "repo", "-b", "docs")
     site.impair_only_node(sync_ms=50)
     copy = site.connect().bucket("copy", text=True)
-    restore = site.spawn(KV, "restore", "repo", "--into", "copy")
+    restore = site.spawn(KV, "restore", "repo", "--into", "copy", *options)
     until(lambda: copy.versions("key"))
+    return site, copy, restore
+
+
+def test_a_restore_undoes_no_delete_that_it_meets(cluster):
+    site, copy, restore = restore_of_long_history(cluster)
     copy.delete("key")
     assert restore.wait() in (0, 6)
     assert site.kv("ls", "-b", "copy") == b""
+
+
+@pytest.mark.parametrize("options", [[], ["--existing", "keep"]])
+def test_a_restore_undoes_no_removal_of_a_version(cluster, options):
+    site, copy, restore = restore_of_long_history(cluster, *options)
+    os.kill(restore.pid, signal.SIGSTOP)
+    # A put that is in flight would give the newest version another revision.
+    time.sleep(1)
+    copy.delete_version("key", copy.versions("key")[0].revision)
+    assert b"39" not in site.history("key", "copy")
+    os.kill(restore.pid, signal.SIGCONT)
+    assert restore.wait() == 6
+    assert b"39" not in site.history("key", "copy")
+
+
+def test_a_restore_reports_a_change_of_versioning(cluster):
+    site, _, restore = restore_of_long_history(cluster)
+    os.kill(restore.pid, signal.SIGSTOP)
+    site.kv("bucket", "set", "copy", "--versioning", "suspended")
+    os.kill(restore.pid, signal.SIGCONT)
+    assert restore.wait() == 6
 
 
 @pytest.mark.parametrize("options", [[], ["--existing", "replace", "--delete"]])

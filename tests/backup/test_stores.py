@@ -15,6 +15,8 @@ import pytest
 from harness import KV
 from support import Cluster
 
+EXPIRED_TOKEN = b"<Error><Code>ExpiredToken</Code></Error>"
+
 
 class Store(http.server.BaseHTTPRequestHandler):
     """Keeps files in memory. The server's ``fault`` may answer a request instead, with a status and a body."""
@@ -286,8 +288,42 @@ def test_a_backup_waits_while_a_renewed_token_file_has_a_line_end(site, store, m
     assert token.read_text() == "repaired"
 
 
-def test_a_refused_renewal_of_credentials_is_not_blamed_on_the_store(site, store, monkeypatch, tmp_path):
+def test_a_backup_uses_its_old_credentials_after_a_refused_renewal(site, store, monkeypatch, tmp_path):
     use_credential_service(site, store, monkeypatch, tmp_path, lambda: (401 if store.files else 200, "token"))
+    site.kv("backup", "create", "s3://backups/kv")
+
+
+def test_a_backup_renews_credentials_that_the_store_calls_expired(site, store, monkeypatch, tmp_path):
+    use_credential_service(site, store, monkeypatch, tmp_path, None)
+    fields = {"AccessKeyId": "id", "SecretAccessKey": "key", "Token": "token", "Expiration": "2100-01-01T00:00:00Z"}
+    fetched = []
+
+    def fault(method, path):
+        if path == "/credentials":
+            fetched.append(path)
+            return 200, json.dumps(fields).encode()
+        return (400, EXPIRED_TOKEN) if method == "PUT" and len(fetched) == 1 else None
+
+    store.fault = fault
+    site.kv("backup", "create", "s3://backups/kv")
+
+
+def test_fixed_credentials_that_have_expired_are_not_tried_again(site, store):
+    store.fault = lambda *_: (400, EXPIRED_TOKEN)
+    assert b"ExpiredToken" in site.run(KV, "backup", "create", "s3://backups/kv", exits=3).stderr
+
+
+def test_a_prune_names_the_files_of_an_unfinished_backup(site, store):
+    store.files["/backups/kv/1/parts/default/" + "0" * 32] = b"part"
+    message = site.run(KV, "backup", "prune", "s3://backups/kv", "--keep-full", 1, exits=1).stderr
+    assert b"s3://backups/kv/1 has 4 B of an unfinished backup" in message
+
+
+@pytest.mark.parametrize("answer", [(400, EXPIRED_TOKEN), (403, b"<Error><Code>InvalidAccessKeyId</Code></Error>")])
+def test_a_refused_renewal_of_credentials_is_not_blamed_on_the_store(site, store, monkeypatch, tmp_path, answer):
+    use_credential_service(site, store, monkeypatch, tmp_path, lambda: (401 if store.files else 200, "token"))
+    of_service = store.fault
+    store.fault = lambda method, path: of_service(method, path) or (answer if store.files else None)
     message = site.run(KV, "backup", "create", "s3://backups/kv", exits=5).stderr
     assert b"cannot get credentials" in message
     assert b"AWS_CONTAINER_CREDENTIALS_FULL_URI" in message

@@ -133,3 +133,31 @@ fn a_last_write_that_has_expired_only_by_the_nodes_clocks_is_imported_without_an
     run(import, &export).expect(0);
     assert!(is_absent());
 }
+
+#[test]
+fn a_token_is_not_refused_for_good_while_most_known_clocks_are_fast() {
+    let mut site = Site::start(5);
+    let create = ["auth", "create", "short", "--bucket", "default:read", "--expires", "30m"];
+    std::fs::write(site.home().join("token"), site.kv(&create).expect(0).text()).expect("written");
+    site.kv(&["put", "k", "v"]).expect(0);
+    for name in ["n1", "n2", "n3", "n4", "n5"] {
+        site.stop(name);
+    }
+    let fast_clock = shifted_clock(site.home(), 3_600);
+    site.start_node("n3");
+    for name in ["n1", "n2"] {
+        let mut node = site.command(&["node", "start", &format!("cluster/{name}")]);
+        node.env("LD_PRELOAD", &fast_clock);
+        site.adopt(name, node);
+    }
+    let endpoint = format!("tls://{}", site.endpoint("n3"));
+    let get = ["get", "k", "--endpoint", &endpoint, "--token-file", "token"];
+    until("the node cannot tell whether the token has expired", || {
+        let ran = site.kv(&get);
+        assert_ne!(ran.code, Some(5));
+        ran.stderr.contains("clock off").then_some(())
+    });
+    site.start_node("n4");
+    site.start_node("n5");
+    until("the token is valid", || (site.kv(&get).code == Some(0)).then_some(()));
+}

@@ -52,6 +52,10 @@ pub(crate) fn free_ports(count: u16) -> u16 {
     })
 }
 
+fn names(nodes: usize) -> impl Iterator<Item = String> {
+    (1..=nodes).map(|number| format!("n{number}"))
+}
+
 /// A cluster of named nodes. Dropping it kills their processes and removes their files.
 pub(crate) struct Site {
     home: TempDir,
@@ -72,11 +76,11 @@ impl Drop for Site {
 }
 
 impl Site {
-    /// Runs `kv cluster init` with `options` for up to three nodes, and makes `cluster/client` the default config. Starts no node.
+    /// Runs `kv cluster init` with `options` for the nodes n1, n2 and so on, and makes `cluster/client` the default config. Starts no node.
     pub(crate) fn init(nodes: usize, options: &[&str]) -> Site {
         let mut site = Site { home: directory(), bases: BTreeMap::new(), running: BTreeMap::new() };
         let mut init = site.command(&["cluster", "init", "--out", "cluster"]);
-        let nodes = NODES[..nodes].iter().map(|name| format!("--node={name}={}", site.place(name)));
+        let nodes = names(nodes).map(|name| format!("--node={name}={}", site.place(&name)));
         init.args(nodes).args(options);
         kv::run(init, b"").expect(0);
         fs::create_dir(site.home().join(".config")).expect("created");
@@ -92,7 +96,7 @@ impl Site {
     /// Creates and starts the nodes, and waits until they see each other.
     pub(crate) fn start(nodes: usize) -> Site {
         let mut site = Site::make(nodes);
-        NODES[..nodes].iter().for_each(|name| site.start_node(name));
+        names(nodes).for_each(|name| site.start_node(&name));
         site.is_healthy();
         site
     }

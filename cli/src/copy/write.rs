@@ -115,6 +115,8 @@ pub(crate) struct KeyWrite<'a> {
     keeps_lost_version: bool,
     /// See [`target::Written::keeps_gap`].
     keeps_gap: bool,
+    /// The wanted version that this attempt, or an earlier one, has last stored as the newest.
+    added_newest: Option<Dot>,
 }
 
 impl<'a> KeyWrite<'a> {
@@ -134,6 +136,7 @@ impl<'a> KeyWrite<'a> {
             lost: Vec::new(),
             keeps_lost_version: false,
             keeps_gap: false,
+            added_newest: None,
         }
     }
 

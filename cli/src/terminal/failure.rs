@@ -90,6 +90,14 @@ impl Failure {
         self
     }
 
+    /// The failure of a step that follows a change. The exit codes 2 and 5 would claim that nothing was changed, so they become 6.
+    pub(crate) fn after_change(self, advice: &str) -> Failure {
+        if !matches!(self.code, ExitCode::Refused | ExitCode::Usage) {
+            return self;
+        }
+        Failure::new(ExitCode::Unknown, self.message).advise(advice)
+    }
+
     /// Standard output is a closed pipe. Like a Unix filter, the process exits at once without a message.
     pub(crate) fn closed_pipe() -> Failure {
         Failure {

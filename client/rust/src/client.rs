@@ -524,7 +524,7 @@ async fn fetch_from(
 ) -> Result<Known, OpenError> {
     let (mut left, mut refused) = (seeds.to_vec(), None);
     loop {
-        let (connection, seed) = match nodes.first_of(&left).await {
+        let (connection, seed) = match nodes.first_of(&left, patience).await {
             Ok(found) => found,
             Err(causes) => return Err(refused.unwrap_or(OpenError::NoNode(causes))),
         };

@@ -104,7 +104,7 @@ impl ConnectError {
     }
 }
 
-/// A greeting waits for other nodes only if its token is unknown.
+/// A greeting needs other nodes only if its token is unknown, or if the known clocks disagree about its expiry.
 fn lacks_majority(refusal: &RequestError) -> bool {
     matches!(refusal, RequestError::Unavailable { .. } | RequestError::DeadlineExceeded)
 }

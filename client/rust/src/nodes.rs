@@ -138,9 +138,12 @@ impl Nodes {
     }
 
     /// Connects to the first of these endpoints that answers. From then on only nodes of the same cluster are accepted.
+    ///
+    /// All attempts begin within the first half of `patience`.
     pub(crate) async fn first_of(
         &self,
         seeds: &[Endpoint],
+        patience: Duration,
     ) -> Result<(Arc<Connection>, Endpoint), Vec<(Endpoint, ConnectError)>> {
         let attempt = |seed: &Endpoint| {
             let (dialler, seed, in_flight) =
@@ -153,7 +156,8 @@ impl Nodes {
                 }
             }
         };
-        let (connection, seed) = race(seeds.iter().map(attempt), SEED_STAGGER).await?;
+        let stagger = SEED_STAGGER.min(patience / 2 / seeds.len().max(1) as u32);
+        let (connection, seed) = race(seeds.iter().map(attempt), stagger).await?;
         Ok((self.adopt(connection).await, seed))
     }
 

@@ -102,11 +102,23 @@ impl Call {
 
     /// Whether a token allows this.
     pub(crate) fn is_granted(&self, bucket: &str, need: Need<'_>) -> bool {
+        self.is_granted_to_key(bucket, need)
+            || need.may_be_public() && self.any_grants(self.known.anonymous.iter(), bucket, need)
+    }
+
+    /// Whether the caller's own S3 key allows this.
+    pub(crate) fn is_granted_to_key(&self, bucket: &str, need: Need<'_>) -> bool {
+        self.any_grants(self.token.iter(), bucket, need)
+    }
+
+    fn any_grants<'a>(
+        &self,
+        tokens: impl Iterator<Item = &'a Arc<ListedToken>>,
+        bucket: &str,
+        need: Need<'_>,
+    ) -> bool {
         let Ok(bucket) = bucket.parse() else { return false };
-        let anonymous = self.known.anonymous.iter().filter(|_| need.may_be_public());
-        let mut tokens =
-            self.token.iter().chain(anonymous).filter(|it| is_valid(it, &self.gateway));
-        tokens.any(|token| {
+        tokens.filter(|it| is_valid(it, &self.gateway)).any(|token| {
             let has = |rights, prefix: &str| {
                 token.scope.rights_at(&token.grants, &bucket, prefix.as_bytes()).contains(rights)
             };

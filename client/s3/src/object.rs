@@ -5,6 +5,7 @@
 //! | `:etag` | the MD5, or the MD5 of the parts' MD5s and `-N`. A value without it gets an ETag from its dot, ending in `-1` |
 //! | `:checksum` | `ALGORITHM:VALUE` |
 //! | `:parts`, `:sums` | the parts' sizes as `SIZE*COUNT,...`, and their checksums, each only if there is room |
+//! | `:numbers` | the parts' numbers as `FIRST-LAST,...`, if there is room, to compare a repeated completion with |
 //! | `:tag:NAME` | an object tag |
 //! | `:acl` | `public-read` |
 //! | `:cache-control` and so on | that header |
@@ -29,6 +30,7 @@ pub(crate) const ETAG: &str = ":etag";
 pub(crate) const CHECKSUM: &str = ":checksum";
 pub(crate) const PART_SIZES: &str = ":parts";
 pub(crate) const PART_CHECKSUMS: &str = ":sums";
+pub(crate) const PART_NUMBERS: &str = ":numbers";
 pub(crate) const OBJECT_TAG: &str = ":tag:";
 pub(crate) const ACL: &str = kvorum_protocol::ACL_TAG;
 

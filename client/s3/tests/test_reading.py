@@ -117,6 +117,20 @@ def test_of_a_public_and_a_private_creation_of_one_bucket_only_one_succeeds(site
             gateways[0].delete_bucket(Bucket=name)
 
 
+def test_only_an_interrupted_creation_of_a_bucket_is_resumed(site):
+    s3 = client(site.gateway("--public-acls")["endpoint"], site.key)
+    # A gateway that dies after its first step leaves such a bucket.
+    for name in "interrupted", "used":
+        site.kv("bucket", "create", name, "--rule", "consensus")
+    site.kv("put", "secret", "x", "-b", "used")
+    s3.create_bucket(Bucket="private")
+    for name in "interrupted", "used", "private":
+        is_resumed = name == "interrupted"
+        expected = None if is_resumed else "BucketAlreadyOwnedByYou"
+        assert code(s3.create_bucket, Bucket=name, ACL="public-read") == expected
+        assert any("URI" in grant["Grantee"] for grant in s3.get_bucket_acl(Bucket=name)["Grants"]) == is_resumed
+
+
 def test_the_source_of_a_copy_is_decoded_like_a_query(site, s3, bucket, at):
     for key in "a b", "a+b", "é":
         s3.put_object(Bucket=bucket, Key=key, Body=key.encode())
@@ -512,6 +526,8 @@ def test_a_repeated_completion_is_checked_too(s3, at):
     assert code(s3.complete_multipart_upload, **upload, MpuObjectSize=3) is None
     assert code(s3.complete_multipart_upload, **upload, MpuObjectSize=99) == "InvalidRequest"
     assert code(s3.complete_multipart_upload, **upload, ChecksumCRC32="AAAAAA==") == "BadDigest"
+    upload["MultipartUpload"]["Parts"][0]["PartNumber"] = 2
+    assert code(s3.complete_multipart_upload, **upload) == "InvalidPart"
 
 
 def test_a_completed_upload_takes_no_part_although_its_record_is_left(site, s3, bucket, at):

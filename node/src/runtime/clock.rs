@@ -7,8 +7,16 @@ use std::time::{Duration, Instant, SystemTime};
 use crate::engine::Now;
 use crate::runtime::handicap;
 
-/// How far this node's wall clock is ahead of most nodes', in milliseconds. The driver sets it, and the listener checks tokens with it.
-pub(crate) type ClockOff = Rc<Cell<i64>>;
+/// The driver sets it, and the listener checks tokens with it.
+pub(crate) type ClockOff = Rc<Cell<Offsets>>;
+
+#[derive(Clone, Copy, Default)]
+pub(crate) struct Offsets {
+    /// How far this node's wall clock is ahead of most nodes'.
+    pub(crate) ahead_ms: i64,
+    /// How much earlier than that the time may be, because some clocks are unknown.
+    pub(crate) doubt_ms: u64,
+}
 
 /// Monotonic time counts from the start of the process.
 #[derive(Clone, Copy)]

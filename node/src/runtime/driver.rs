@@ -41,7 +41,7 @@ use tokio::sync::watch;
 use tokio::task::yield_now;
 use tokio::time::{sleep_until, timeout};
 
-use crate::access::{AccessTokens, Caller};
+use crate::access::{AccessTokens, Caller, check_at_uncertain_time};
 use crate::bulk::{Bulk, BulkEffect, BulkInput};
 use crate::engine::pace::Foreground;
 use crate::engine::{ClientId, Effect, Engine, Input, Now};
@@ -295,13 +295,7 @@ impl Driver {
             let error = RequestError::DeadlineExceeded;
             return self.refuse(now, (client, request_id), &request, error);
         }
-        let wall_ms = self.parts.engine.time(now).wall_ms;
-        if let Err(error) = self.parts.cluster.access().check(caller, &request, wall_ms) {
-            return self.refuse(now, (client, request_id), &request, error);
-        }
-        if let Caller::Token(id) = caller
-            && let Err(error) = self.parts.engine.check_token_is_current(now, id)
-        {
+        if let Err(error) = self.check_access(now, caller, &request) {
             return self.refuse(now, (client, request_id), &request, error);
         }
         let knows_bucket = match self.resolve_bucket(client, &mut request) {
@@ -338,8 +332,25 @@ impl Driver {
                 self.parts.engine.handle(now, Input::TaskPaused { kind, paused });
             }
             let snapshot = self.snapshot(now);
+            let wall_ms = self.parts.engine.time(now).wall_ms;
             self.parts.cluster.request((client, request_id), request, wall_ms, &snapshot);
         }
+    }
+
+    fn check_access(
+        &self,
+        now: Now,
+        caller: Caller,
+        request: &Request,
+    ) -> Result<(), RequestError> {
+        let engine = &self.parts.engine;
+        let access = self.parts.cluster.access();
+        let Caller::Token(id) = caller else { return access.check(caller, request, now.wall_ms) };
+        let times_ms = engine.store_time(now).wall_ms..=engine.time(now).wall_ms;
+        check_at_uncertain_time(self.parts.me, times_ms, |at_ms| {
+            access.check(caller, request, at_ms)
+        })?;
+        engine.check_token_is_current(now, id)
     }
 
     /// Refuses a request that was not started.

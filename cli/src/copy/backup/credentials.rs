@@ -1,19 +1,26 @@
-//! Checks the credentials that a service hands out, and marks its failures as its own.
+//! Checks and renews the credentials that a service hands out, and marks its failures as its own.
 //!
 //! The library puts credentials into headers, and panics if they do not fit there. It also reports a failed renewal like a failed request
-//! to the store, and quotes the service's answer, which may contain a secret.
+//! to the store, and quotes the service's answer, which may contain a secret. And it uses credentials until this machine's clock says that
+//! they are about to expire, whatever the store says.
 
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, MutexGuard};
+use std::time::{Duration, Instant};
 
 use async_trait::async_trait;
-use object_store::aws::{AwsCredential, AwsCredentialProvider};
+use object_store::aws::{AmazonS3Builder, AmazonS3ConfigKey, AwsCredential, AwsCredentialProvider};
 use object_store::client::HttpError;
 use object_store::{CredentialProvider, Error};
 
-use crate::copy::backup::store_error::{causes, element_text, root_cause, status_of};
+use crate::copy::backup::store_error::{
+    causes, element_text, is_expired_token, root_cause, status_of,
+};
 
 /// The `store` of an error that comes from the source of the credentials.
 const SOURCE: &str = "credentials";
+
+/// After a failed renewal, the service is not asked again for this long.
+const RENEWAL_PAUSE: Duration = Duration::from_secs(10);
 
 #[derive(Debug, thiserror::Error)]
 #[error("they contain a character that no header can have")]
@@ -61,9 +68,73 @@ impl TokenFile {
 
 #[derive(Debug)]
 pub(super) struct CheckedCredentials {
-    pub(super) source: AwsCredentialProvider,
+    /// Makes a source that has nothing cached.
+    builder: AmazonS3Builder,
     /// The source reads this file again for each renewal. It does not say when one is due, so the file is checked before every request.
-    pub(super) token_file: Option<TokenFile>,
+    token_file: Option<TokenFile>,
+    state: Mutex<State>,
+}
+
+#[derive(Debug)]
+struct State {
+    source: AwsCredentialProvider,
+    /// What the source has last returned. A renewal begins minutes before that expires, so it is still used if the renewal fails.
+    last: Option<Arc<AwsCredential>>,
+    renewal_failed_at: Option<Instant>,
+}
+
+impl State {
+    fn new(builder: &AmazonS3Builder) -> Result<State, Error> {
+        let source = Arc::clone(builder.clone().build()?.credentials());
+        Ok(State { source, last: None, renewal_failed_at: None })
+    }
+}
+
+impl CheckedCredentials {
+    pub(super) fn new(
+        builder: AmazonS3Builder,
+        token_file: Option<TokenFile>,
+    ) -> Result<CheckedCredentials, Error> {
+        let state = Mutex::new(State::new(&builder)?);
+        Ok(CheckedCredentials { builder, token_file, state })
+    }
+
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.state.lock().expect("it is not poisoned")
+    }
+
+    /// Forgets the credentials if this answer of the store may mean that they have expired. Returns whether to repeat the request.
+    pub(super) fn discard_if_expired(&self, error: &Error) -> bool {
+        let is_fixed = self.builder.get_config_value(&AmazonS3ConfigKey::SecretAccessKey).is_some();
+        if is_fixed || is_of_credentials(error) {
+            return false;
+        }
+        let mut state = self.state();
+        // Some stores call an expired key unknown.
+        let is_overdue = state.renewal_failed_at.is_some() && status_of(error) == Some(403);
+        if !is_overdue && !is_expired_token(error) {
+            return false;
+        }
+        let Ok(fresh) = State::new(&self.builder) else { return false };
+        *state = fresh;
+        true
+    }
+
+    async fn fetch(&self) -> Result<Arc<AwsCredential>, Error> {
+        let source = Arc::clone(&self.state().source);
+        let fetched = source.get_credential().await.map_err(of_source)?;
+        Ok(Arc::new(AwsCredential {
+            key_id: word(&fetched.key_id)?,
+            secret_key: word(&fetched.secret_key)?,
+            token: fetched.token.as_deref().map(word).transpose()?,
+        }))
+    }
+
+    fn last_during_pause(&self) -> Option<Arc<AwsCredential>> {
+        let state = self.state();
+        let is_paused = state.renewal_failed_at.is_some_and(|at| at.elapsed() < RENEWAL_PAUSE);
+        state.last.clone().filter(|_| is_paused)
+    }
 }
 
 #[async_trait]
@@ -71,15 +142,25 @@ impl CredentialProvider for CheckedCredentials {
     type Credential = AwsCredential;
 
     async fn get_credential(&self) -> Result<Arc<AwsCredential>, Error> {
+        if let Some(last) = self.last_during_pause() {
+            return Ok(last);
+        }
         if let Some(file) = &self.token_file {
             file.check().map_err(of_source)?;
         }
-        let fetched = self.source.get_credential().await.map_err(of_source)?;
-        Ok(Arc::new(AwsCredential {
-            key_id: word(&fetched.key_id)?,
-            secret_key: word(&fetched.secret_key)?,
-            token: fetched.token.as_deref().map(word).transpose()?,
-        }))
+        let fetched = self.fetch().await;
+        let mut state = self.state();
+        match fetched {
+            Ok(credentials) => {
+                state.last = Some(Arc::clone(&credentials));
+                state.renewal_failed_at = None;
+                Ok(credentials)
+            }
+            Err(error) => {
+                state.renewal_failed_at = Some(Instant::now());
+                state.last.clone().ok_or(error)
+            }
+        }
     }
 }
 

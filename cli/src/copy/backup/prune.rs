@@ -46,6 +46,7 @@ pub(crate) struct PruneArguments {
 pub(super) async fn run(options: &PruneArguments, output: Output) -> Outcome<()> {
     let &PruneArguments { keep_full, dry_run, no_verify, .. } = options;
     let repository = &options.location.open(output).await?;
+    warn_of_unfinished_backup(repository, output).await?;
     let mut pruned = repository.existing().await?;
     let newest = pruned[pruned.len() - 1];
     if !dry_run {
@@ -115,13 +116,24 @@ pub(super) async fn run(options: &PruneArguments, output: Output) -> Outcome<()>
     Ok(())
 }
 
-/// The pruned backups are gone before their files are, so a later failure must not claim that nothing was changed.
-fn partly_applied(failure: Failure) -> Failure {
-    if !matches!(failure.code(), ExitCode::Refused | ExitCode::Usage) {
-        return failure;
+/// Says how to free the space of a failed run. A prune cannot tell it from a running one, which relies on those files.
+async fn warn_of_unfinished_backup(repository: &Repository, output: Output) -> Outcome<()> {
+    let next = repository.numbers().await?.last().map_or(1, |newest| newest + 1);
+    let files = repository.list(&next.to_string()).await?;
+    let bytes = files.values().sum();
+    if bytes > 0 {
+        output.warn(&format!(
+            "{}/{next} has {} of an unfinished backup, which the next run reuses. To free that space instead, make sure that no backup is running and that kv backup ls does not list {next}, and delete that folder.",
+            repository.name,
+            units::bytes(bytes)
+        ));
     }
-    Failure::new(ExitCode::Unknown, failure.message())
-        .advise("The old backups are pruned, but some of their files are left. Allow their listing and removal, and run this again.")
+    Ok(())
+}
+
+/// The pruned backups are gone before their files are.
+fn partly_applied(failure: Failure) -> Failure {
+    failure.after_change("The old backups are pruned, but some of their files are left. Allow their listing and removal, and run this again.")
 }
 
 /// Advises on the failure to check a backup that would stay, after this number of newer chains.

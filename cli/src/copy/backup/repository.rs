@@ -30,7 +30,9 @@ use rustix::fs::getxattr;
 use tokio::task::spawn_blocking;
 use tokio::time::{sleep, timeout};
 
-use crate::copy::backup::credentials::{cause_without_secrets, is_of_credentials};
+use crate::copy::backup::credentials::{
+    CheckedCredentials, cause_without_secrets, is_of_credentials,
+};
 use crate::copy::backup::s3::{authority_advice, credentials_advice};
 use crate::copy::backup::store_error::{
     causes, element_text, is_archived, is_bad_sector, is_damage, is_empty_404, is_full, is_missing,
@@ -85,6 +87,7 @@ pub(super) struct Repository {
     store: Arc<dyn ObjectStore>,
     pub(super) name: Arc<str>,
     directory: Option<PathBuf>,
+    credentials: Option<Arc<CheckedCredentials>>,
     /// The directory's device and inode when it was opened.
     identity: Option<(u64, u64)>,
     /// The files that this process has written, with their sizes.
@@ -104,10 +107,16 @@ impl Repository {
             store,
             name: name.into(),
             directory,
+            credentials: None,
             identity,
             written: Arc::default(),
             delay_output: Arc::default(),
         }
+    }
+
+    /// Renews these credentials when the store says that they have expired.
+    pub(super) fn renewing(self, credentials: Arc<CheckedCredentials>) -> Repository {
+        Repository { credentials: Some(credentials), ..self }
     }
 
     pub(super) fn warning_on(self, output: Output) -> Repository {
@@ -194,6 +203,14 @@ impl Repository {
                     }
                 }
                 Err(error) if self.directory.is_none() && may_pass(&error) => error,
+                Err(error)
+                    if self
+                        .credentials
+                        .as_ref()
+                        .is_some_and(|it| it.discard_if_expired(&error)) =>
+                {
+                    error
+                }
                 result => return result,
             };
             attempts += 1;
@@ -688,13 +705,9 @@ impl Repository {
     }
 }
 
-/// The failure to read back a file that the store has accepted. Exit code 5 would claim that nothing was changed.
+/// The failure to read back a file that the store has accepted.
 fn unconfirmed(failure: Failure) -> Failure {
-    if failure.code() != ExitCode::Refused {
-        return failure;
-    }
-    Failure::new(ExitCode::Unknown, failure.message())
-        .advise("The store has accepted the command's last write. Allow reading, and check with kv backup ls.")
+    failure.after_change("The store has accepted the command's last write. Allow reading, and check with kv backup ls.")
 }
 
 /// A missing right needs an operator. Other errors of a directory may pass.

@@ -89,9 +89,6 @@ struct Tally {
     with_gap: u64,
     #[serde(skip)]
     failures: Vec<Failure>,
-    /// A prune has removed the backup during the restore.
-    #[serde(skip)]
-    is_pruned: bool,
 }
 
 pub(crate) async fn run(options: &RestoreArguments, output: Output) -> Outcome<ExitCode> {
@@ -146,17 +143,20 @@ pub(crate) async fn run(options: &RestoreArguments, output: Output) -> Outcome<E
         }
         let earlier_failures = tally.failures.len();
         let mut written = restore.write(saved, &target, &mut progress, &mut tally).await;
+        if written.is_ok() {
+            written = restore.check_versioning(&target).await;
+        }
         let is_complete = written.is_ok() && tally.failures.len() == earlier_failures;
         if is_complete && let Some(configuration) = postponed {
             written = restore.finish_s3_configuration(saved, &target, configuration).await;
         }
         if let Err(failure) = repository.unless_pruned(backup, written).await {
-            tally.is_pruned = failure == repository.pruned(backup);
             tally.failures.push(failure);
             break;
         }
     }
-    tally.report(options, progress, output)
+    let is_pruned = tally.failures.last() == Some(&repository.pruned(backup));
+    tally.report(options, is_pruned, progress, output)
 }
 
 /// An earlier release has saved a bucket as unversioned, with histories, if versioning was enabled during the backup.
@@ -451,6 +451,25 @@ impl Restore<'_> {
         Ok(None)
     }
 
+    /// Fails if the bucket's versioning has changed during the writes. It decides whether a conditional put makes a null version.
+    async fn check_versioning(&self, bucket: &Bucket) -> Outcome<()> {
+        if bucket.settings.rule != MergeRule::Consensus {
+            return Ok(());
+        }
+        let versioning = bucket.settings.versioning();
+        match buckets::show(&self.client, &bucket.name).await? {
+            Some(now) if now.settings.versioning() != versioning => {
+                let message = format!(
+                    "the versioning of bucket {} was changed during the restore, so its null versions may differ from the backup's",
+                    bucket.name
+                );
+                Err(Failure::new(ExitCode::Unknown, message)
+                    .advise("Only --existing replace corrects that. It removes newer versions."))
+            }
+            _ => Ok(()),
+        }
+    }
+
     /// Sets the ACL and lifecycle rules that have waited for the keys, unless another client has added keys meanwhile.
     async fn finish_s3_configuration(
         &self,
@@ -706,13 +725,14 @@ impl Tally {
     fn report(
         &self,
         options: &RestoreArguments,
+        is_pruned: bool,
         progress: KeyProgress,
         output: Output,
     ) -> Outcome<ExitCode> {
         if let Some(last) = self.failures.last() {
             let has_damage = self.failures.iter().any(|it| it.code() == ExitCode::Damaged);
             let next = match options.existing {
-                _ if self.is_pruned => {
+                _ if is_pruned => {
                     "Restore a backup that kv backup ls still lists, with --existing replace."
                 }
                 None => "Run it again with --existing replace.",

@@ -7,10 +7,10 @@ use std::time::Duration;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use hyper_util::client::proxy::matcher::Matcher;
-use object_store::aws::{AmazonS3, AmazonS3Builder, AmazonS3ConfigKey, AwsCredentialProvider};
+use object_store::aws::{AmazonS3, AmazonS3Builder, AmazonS3ConfigKey};
 use object_store::path::Path;
 use object_store::prefix::PrefixStore;
-use object_store::{ClientConfigKey, Error, RetryConfig};
+use object_store::{ClientConfigKey, CredentialProvider, Error, RetryConfig};
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::{self, PemObject};
 use tokio::time::timeout;
@@ -251,17 +251,15 @@ async fn open_at(endpoint: &str, name: &str, (bucket, path): (&str, &str)) -> Ou
     // A container's or an instance's service is local. A proxy would see its secrets, or answer with the role of its own machine.
     let asks_sts = chosen_credentials().is_some_and(|it| it.contains(&"AWS_ROLE_ARN"));
     let for_credentials = if asks_sts { builder.clone() } else { without_proxy(builder.clone()) };
-    let store = for_credentials.build().map_err(unusable)?;
-    let credentials: AwsCredentialProvider = Arc::new(CheckedCredentials {
-        source: Arc::clone(store.credentials()),
-        token_file: token_file(),
-    });
-    let builder = builder.with_credentials(Arc::clone(&credentials));
+    let credentials =
+        Arc::new(CheckedCredentials::new(for_credentials, token_file()).map_err(unusable)?);
+    let builder = builder.with_credentials(credentials.clone());
     let store = builder.clone().build().map_err(unusable)?;
     check_services(&repository_in(store), &credentials, endpoint).await?;
     // The repository repeats requests itself. The library would send the same signature again, which stores refuse after 15 minutes.
     let no_retries = RetryConfig { max_retries: 0, ..RetryConfig::default() };
-    Ok(repository_in(builder.with_retry(no_retries).build().map_err(unusable)?))
+    let store = builder.with_retry(no_retries).build().map_err(unusable)?;
+    Ok(repository_in(store).renewing(credentials))
 }
 
 fn unusable(name: &str, error: &Error) -> Failure {
@@ -279,7 +277,7 @@ fn without_proxy(builder: AmazonS3Builder) -> AmazonS3Builder {
 /// own is waited for.
 async fn check_services(
     repository: &Repository,
-    credentials: &AwsCredentialProvider,
+    credentials: &CheckedCredentials,
     endpoint: &str,
 ) -> Outcome<()> {
     let silent = |service: &str| {

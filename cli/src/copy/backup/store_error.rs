@@ -84,6 +84,10 @@ pub(super) fn is_full(error: &Error) -> bool {
         || has_code(error, &QUOTA_CODES)
 }
 
+pub(super) fn is_expired_token(error: &Error) -> bool {
+    has_code(error, &["ExpiredToken", "TokenRefreshRequired"])
+}
+
 /// Whether the store has moved a file to an archive, from which it must be retrieved before a read.
 pub(super) fn is_archived(error: &Error) -> bool {
     has_code(error, &["InvalidObjectState"])

@@ -133,24 +133,15 @@ impl KeyWrite<'_> {
             let found =
                 self.target.found(self.key, &self.target.range.read_one(self.key).await?.versions);
             let keeps = self.policy().existing != Existing::Replace && !wanted.is_empty();
+            if keeps && self.is_removed_meanwhile(&wanted[0], &found).await? {
+                self.keeps_gap = true;
+                return Ok(Done::Kept);
+            }
             if keeps && std::mem::take(&mut may_fill_gap) && self.fill_gap(&intact, &found).await? {
                 continue;
             }
             self.keeps_gap = keeps && self.has_gap(&intact, &found).await?;
-            let mut plan =
-                self.plan(intact.clone(), &found, lost.iter().any(|it| it.is_null)).await?;
-            // A key has one null version, so the source's has replaced the target's, whatever their times.
-            let is_replaced = |there: &Value| there.is_null && intact.iter().any(|it| it.is_null);
-            match (found.first(), intact.first()) {
-                (Some(there), Some(newest))
-                    if (plan.spares_newest || is_newest_lost && plan.removes(there))
-                        && !is_replaced(there)
-                        && there.about.written_ms > newest.about.written_ms =>
-                {
-                    self.keep_on_top(&mut plan, there).await?
-                }
-                (found_newest, _) => self.put_newest_first(&mut plan, found_newest).await?,
-            }
+            let mut plan = self.ordered_plan(&intact, &lost, is_newest_lost, &found).await?;
             let current = found.first().filter(|it| !it.is_marker);
             if keeps {
                 if plan.changes_existing(&wanted[0]) {
@@ -190,6 +181,44 @@ impl KeyWrite<'_> {
                 return Ok(self.done());
             }
         }
+    }
+
+    /// The plan for the `intact` wanted versions, with the right version on top.
+    async fn ordered_plan<'v>(
+        &self,
+        intact: &[&'v Value],
+        lost: &[&Value],
+        is_newest_lost: bool,
+        found: &'v [Value],
+    ) -> Outcome<Plan<'v>> {
+        let mut plan = self.plan(intact.to_vec(), found, lost.iter().any(|it| it.is_null)).await?;
+        // A key has one null version, so the source's has replaced the target's, whatever their times.
+        let is_replaced = |there: &Value| there.is_null && intact.iter().any(|it| it.is_null);
+        match (found.first(), intact.first()) {
+            (Some(there), Some(newest))
+                if (plan.spares_newest || is_newest_lost && plan.removes(there))
+                    && !is_replaced(there)
+                    && there.about.written_ms > newest.about.written_ms =>
+            {
+                self.keep_on_top(&mut plan, there).await?
+            }
+            (found_newest, _) => self.put_newest_first(&mut plan, found_newest).await?,
+        }
+        Ok(plan)
+    }
+
+    fn note_added_newest(&mut self, version: &Value) {
+        // A version that expires also vanishes by itself.
+        self.added_newest = version.dot.filter(|_| version.expires_at_ms.is_none());
+    }
+
+    /// Whether another client has removed the `newest` wanted version since this copy added it. Adding it again would undo that.
+    async fn is_removed_meanwhile(&self, newest: &Value, found: &[Value]) -> Outcome<bool> {
+        if self.added_newest.is_none() || self.added_newest != newest.dot {
+            return Ok(false);
+        }
+        let index = self.comparison().find(newest, &Vec::from_iter(found)).await;
+        Ok(index.map_err(|it| self.unread(it))?.is_none())
     }
 
     /// Only adds the versions that are newer than the target's current one.
@@ -306,7 +335,11 @@ impl KeyWrite<'_> {
             false => put.about(about.clone()).version(false, false),
         });
         match put.await? {
-            Put::Stored(_) | Put::Lost => Ok(self.done()),
+            Put::Stored(_) => {
+                self.note_added_newest(current);
+                Ok(self.done())
+            }
+            Put::Lost => Ok(self.done()),
             Put::Expired => Ok(Done::Expired),
             Put::Overtaken => Ok(Done::Kept),
             Put::NoRoom(failure) => Err(failure),
@@ -437,6 +470,7 @@ impl KeyWrite<'_> {
                     if !self.target.needs_condition(version.is_null, version.is_marker) {
                         self.check_follows(top, (version, dot.counter), &insertions).await?;
                     }
+                    self.note_added_newest(version);
                     top = dot.counter;
                     newest = Some(dot.counter);
                     current = if version.is_marker { 0 } else { dot.counter };

@@ -2,8 +2,8 @@
 //!
 //! Keys with one small, plain value are put in batches. All others are written one by one.
 
-use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use futures_util::future::join_all;
@@ -161,7 +161,9 @@ impl Copier {
                     keeps_gap: false,
                 }),
                 None => {
-                    Box::pin(retry(self.target.range.patience, || self.write_one(wanted))).await
+                    let added_newest = Mutex::new(None);
+                    let attempt = || self.write_one(wanted, &added_newest);
+                    Box::pin(retry(self.target.range.patience, attempt)).await
                 }
             }
         }))
@@ -268,7 +270,12 @@ impl Copier {
             .collect()
     }
 
-    async fn write_one(&self, Wanted { entry, doubts, .. }: &Wanted) -> Outcome<Written> {
+    /// One attempt. `added_newest` carries [`KeyWrite::added_newest`] to the next.
+    async fn write_one(
+        &self,
+        Wanted { entry, doubts, .. }: &Wanted,
+        added_newest: &Mutex<Option<Dot>>,
+    ) -> Outcome<Written> {
         let _permit = self.single_writes.acquire().await;
         let doing = format!(
             "write {} of bucket {}",
@@ -285,7 +292,10 @@ impl Copier {
                 if has_expired && self.target.policy.existing != Existing::Replace {
                     Done::Expired
                 } else {
-                    write.write_history(&self.values(&live)).await?
+                    write.added_newest = *added_newest.lock().expect("it is not poisoned");
+                    let done = write.write_history(&self.values(&live)).await;
+                    *added_newest.lock().expect("it is not poisoned") = write.added_newest;
+                    done?
                 }
             }
             false => write.write_values(&self.values(entry)).await?,

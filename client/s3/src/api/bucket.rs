@@ -5,6 +5,7 @@ use kvorum_protocol::{RequestError, Rights, Versioning, codec};
 use s3s::dto::{self, BucketVersioningStatus, MFADelete};
 use s3s::{S3Result, s3_error};
 
+use super::list::Scan;
 use super::{acl, tagging};
 use crate::access::{Call, Need};
 use crate::catalog::{Configuration, S3Bucket, Stored, to_xml};
@@ -60,7 +61,7 @@ pub(super) async fn create_bucket(
         _ => return Err(call.denied()),
     };
     let requested = Requested { public, tag_set };
-    if is_new {
+    if is_new || resumes_creation(&call, &bucket, &requested).await? {
         configure_new(&call, &bucket, &requested).await?;
     } else {
         let is_same = region == FIRST_REGION && is_as_requested(&call, &bucket, &requested).await?;
@@ -89,11 +90,32 @@ impl Requested {
     }
 }
 
+/// Whether an existing bucket is as an interrupted `CreateBucket` leaves it: empty, and never configured.
+async fn resumes_creation(call: &Call, bucket: &S3Bucket, requested: &Requested) -> S3Result<bool> {
+    if requested.is_default() || !may_configure(call, bucket) {
+        return Ok(false);
+    }
+    let state = &call.gateway.catalog.state;
+    let record = state.stat(bucket.state_key()).send().await.map_err(translate)?;
+    Ok(record.values.is_empty() && Scan::new(&bucket.keys, "", true).next().await?.is_none())
+}
+
+fn may_configure(call: &Call, bucket: &S3Bucket) -> bool {
+    bucket.is_consensus() && call.is_granted(bucket.name.as_str(), Need::Admin)
+}
+
 /// Other requests can use a new bucket before it has its ACL and tags. One that has configured it meanwhile is not overruled.
 async fn configure_new(call: &Call, bucket: &S3Bucket, requested: &Requested) -> S3Result<()> {
     const ADVICE: &str = "Set them with PutBucketAcl and PutBucketTagging.";
     if requested.is_default() {
-        return Ok(());
+        // The empty record marks the creation as complete. The bucket is usable without it, so a failure is not reported.
+        return match call.gateway.catalog.configure_if_absent(bucket, Bytes::new()).await {
+            Ok(existing) if !requested.is_met_by(&existing) => Err(s3_error!(
+                OperationAborted,
+                "The bucket was created, but a simultaneous request has made it public."
+            )),
+            _ => Ok(()),
+        };
     }
     let tagging = to_xml(&dto::Tagging { tag_set: requested.tag_set.clone() })?;
     let stored = codec::encode(&Stored { public: requested.public, tagging, ..Stored::default() });
@@ -116,8 +138,7 @@ async fn configure_new(call: &Call, bucket: &S3Bucket, requested: &Requested) ->
 /// Whether an existing bucket has the requested configuration.
 async fn is_as_requested(call: &Call, bucket: &S3Bucket, requested: &Requested) -> S3Result<bool> {
     let catalog = &call.gateway.catalog;
-    let may_configure = bucket.is_consensus() && call.is_granted(bucket.name.as_str(), Need::Admin);
-    let existing = if may_configure && requested.is_default() {
+    let existing = if may_configure(call, bucket) && requested.is_default() {
         // The request that has just created the bucket must not make it public after this one has reported it as private.
         catalog.configure_if_absent(bucket, Bytes::new()).await?
     } else {

@@ -13,7 +13,7 @@ use s3s::dto::{self, ChecksumType, CompletedPart};
 use s3s::{S3Error, S3ErrorCode, S3Result, s3_error};
 
 use super::lifecycle;
-use super::multipart::{Open, StoredPart, Upload};
+use super::multipart::{BEGUN_WITH_KEY, Open, StoredPart, Upload};
 use super::write::{Payload, Stored, Target};
 use crate::access::Call;
 use crate::checksum::{Algorithm, Checksum, checksum_fields, with_checksum};
@@ -35,8 +35,9 @@ pub(super) async fn complete_multipart_upload(
     );
     let digests = Vec::from_iter(listed.iter().filter_map(md5_of));
     let etag = format!("{}-{}", object::hex(Md5::checksum(digests.as_flattened())), listed.len());
+    let numbers = Vec::from_iter(listed.iter().map(|it| it.part_number.unwrap_or(0)));
     let Stored { value: stored, version_id } =
-        match complete(&call, &target, &upload, listed, &etag).await {
+        match complete(&call, &target, &upload, (listed, &numbers), &etag).await {
             Ok(stored) => stored,
             Err(error) => {
                 let stored = completed_before(&target, &upload, &etag, error).await;
@@ -45,6 +46,7 @@ pub(super) async fn complete_multipart_upload(
                     let _ = upload.clone().forget().await;
                 }
                 let stored = stored?;
+                check_numbers(&numbers, &stored.value.about)?;
                 check_size(&call, stored.value.size())?;
                 check_checksum(&call, object::checksum(&stored.value).as_ref())?;
                 stored
@@ -113,12 +115,11 @@ async fn complete(
     call: &Call,
     target: &Target,
     upload: &Upload,
-    listed: Vec<CompletedPart>,
+    (listed, numbers): (Vec<CompletedPart>, &[i32]),
     etag: &str,
 ) -> S3Result<Stored> {
     let open = upload.open().await?;
-    let numbers = Vec::from_iter(listed.iter().map(|it| it.part_number.unwrap_or(0)));
-    let parts = chosen_parts(upload, listed, &numbers).await?;
+    let parts = chosen_parts(upload, listed, numbers).await?;
     // The S3 part number of each native part.
     let mut s3_numbers = Vec::new();
     for (number, part) in numbers.iter().zip(&parts) {
@@ -126,7 +127,8 @@ async fn complete(
     }
     let size: u64 = parts.iter().map(|it| it.size).sum();
     check_size(call, size)?;
-    let about = metadata(&open, etag, checksum(call, &open, &parts)?, &parts);
+    let mut about = metadata(&open, etag, checksum(call, &open, &parts)?, &parts);
+    add_list_if_it_fits(&mut about, object::PART_NUMBERS, &ranges(numbers));
     let parts = Vec::from_iter(parts.into_iter().flat_map(|it| it.parts));
     if !target.bucket.is_consensus() {
         claim(upload, open, &parts).await?;
@@ -243,6 +245,21 @@ fn checksum(call: &Call, open: &Open, parts: &[StoredPart]) -> S3Result<Option<C
     Ok(actual)
 }
 
+/// Part numbers as `FIRST-LAST`.
+fn ranges(numbers: &[i32]) -> Vec<String> {
+    let runs = numbers.chunk_by(|left, right| left.checked_add(1) == Some(*right));
+    runs.map(|run| format!("{}-{}", run[0], run[run.len() - 1])).collect()
+}
+
+fn check_numbers(numbers: &[i32], completed: &About) -> S3Result<()> {
+    require!(
+        completed.tag(object::PART_NUMBERS).is_none_or(|it| it == ranges(numbers).join(",")),
+        InvalidPart,
+        "The upload was completed with other part numbers."
+    );
+    Ok(())
+}
+
 fn check_size(call: &Call, size: u64) -> S3Result<()> {
     require!(
         call.header("x-amz-mp-object-size").is_none_or(|it| it.parse() == Ok(size)),
@@ -269,7 +286,8 @@ fn metadata(open: &Open, etag: &str, checksum: Option<Checksum>, parts: &[Stored
     if let Some(checksum) = checksum {
         digests.push(object::tag(object::CHECKSUM, checksum.text()));
     }
-    let mut about = open.record.about.retagged(object::CHECKSUM, &digests);
+    let mut about =
+        open.record.about.retagged(BEGUN_WITH_KEY, &[]).retagged(object::CHECKSUM, &digests);
 
     let runs = parts.chunk_by(|left, right| left.size == right.size);
     let sizes: Vec<String> = runs.map(|run| format!("{}*{}", run[0].size, run.len())).collect();

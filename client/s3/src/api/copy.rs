@@ -94,6 +94,7 @@ fn inherited(source: &About) -> About {
         object::CHECKSUM,
         object::PART_SIZES,
         object::PART_CHECKSUMS,
+        object::PART_NUMBERS,
         object::OBJECT_TAG,
         object::ACL,
         kvorum_protocol::INCOMPLETE_TAG,

@@ -2,7 +2,7 @@
 //!
 //! | key in `s3_state` | content |
 //! |---|---|
-//! | `open/BUCKET/CREATED/KEY\0UPLOAD` | the object's metadata as its own; `:checksum` is `ALGORITHM:TYPE` |
+//! | `open/BUCKET/CREATED/KEY\0UPLOAD` | the object's metadata as its own; `:checksum` is `ALGORITHM:TYPE`, and see [`BEGUN_WITH_KEY`] |
 //! | `part/UPLOAD/NUMBER` | a [`StoredPart`] |
 //!
 //! The records of a bucket with five replicas are in `s3_state_5`, and the ids of such uploads end in `-5`.
@@ -30,6 +30,9 @@ use crate::{limits, object};
 
 /// The end of the id of an upload whose records are in [`Catalog::wide_state`].
 const WIDE_SUFFIX: &str = "-5";
+
+/// The tag of an `open` record whose upload an S3 key has begun by its own grant. As in S3, the public may neither list nor abort that.
+pub(super) const BEGUN_WITH_KEY: &str = ":signed";
 
 kvorum_protocol::wire_struct! {
     pub(super) struct StoredPart {
@@ -154,6 +157,17 @@ impl Upload {
             }
             None => Open { record, algorithm: None, kind: None },
         })
+    }
+
+    /// Like [`Upload::open`], for a call that lists or aborts the upload.
+    async fn open_to_manage(&self, call: &Call, key: &str) -> S3Result<Open> {
+        let open = self.open().await?;
+        if open.record.about.tag(BEGUN_WITH_KEY).is_some()
+            && !call.is_granted_to_key(self.bucket.name.as_str(), Need::Write(key))
+        {
+            return Err(call.denied());
+        }
+        Ok(open)
     }
 
     pub(super) async fn store_part(&self, number: i32, content: Content) -> S3Result<StoredPart> {
@@ -288,14 +302,15 @@ pub(super) async fn create_multipart_upload(
     let checksum = algorithm.zip(kind).map(|(algorithm, kind)| {
         object::tag(object::CHECKSUM, format!("{}:{kind}", algorithm.name()))
     });
+    let mut own_tags = Vec::from_iter(checksum);
+    if call.is_granted_to_key(&input.bucket, Need::Write(&input.key)) {
+        own_tags.push(object::tag(BEGUN_WITH_KEY, ""));
+    }
     let native = bucket.keys.start_upload(&key, None).await.map_err(translate)?;
     let suffix = if call.gateway.catalog.is_wide(&bucket) { WIDE_SUFFIX } else { "" };
     let id = format!("{:012x}{:016x}{suffix}", call.gateway.now_ms(), native.0);
     let upload = Upload::named(&call.gateway.catalog, &bucket, &input.key, &id)?;
-    let put = upload
-        .state
-        .put(upload.open_key(), "")
-        .about(object::with_tags(&about, checksum.as_slice()));
+    let put = upload.state.put(upload.open_key(), "").about(object::with_tags(&about, &own_tags));
     put.ttl(limits::UPLOAD_AGE).send().await.map_err(translate)?;
     Ok(dto::CreateMultipartUploadOutput {
         bucket: Some(input.bucket),
@@ -333,7 +348,7 @@ pub(super) async fn list_parts(
 ) -> S3Result<dto::ListPartsOutput> {
     call.gateway.catalog.confirm_bucket(&input.bucket).await?;
     let upload = Upload::of(&call, &input.bucket, &input.key, &input.upload_id).await?;
-    let open = upload.open().await?;
+    let open = upload.open_to_manage(&call, &input.key).await?;
     let most = page_size(input.max_parts)?;
     let after = input.part_number_marker.unwrap_or(0).clamp(0, limits::PARTS);
     let mut scan = upload.scan_parts().after(&upload.part_key(after), most)?;
@@ -384,7 +399,7 @@ pub(super) async fn abort_multipart_upload(
     input: dto::AbortMultipartUploadInput,
 ) -> S3Result<dto::AbortMultipartUploadOutput> {
     let upload = Upload::of(&call, &input.bucket, &input.key, &input.upload_id).await?;
-    upload.open().await?;
+    upload.open_to_manage(&call, &input.key).await?;
     let was_open = upload.abort().await?;
     if !was_open {
         return Err(no_such_upload());

@@ -12,6 +12,7 @@ use kvorum_store::clock::NS_PER_MS;
 
 use crate::bulk::BulkInput;
 use crate::engine::Now;
+use crate::runtime::clock::Offsets;
 use crate::runtime::driver::Driver;
 
 /// Milliseconds between clock checks.
@@ -62,7 +63,8 @@ impl Driver {
         self.wrong_clocks.next_ns = now.after_ms(CHECK_EVERY_MS);
         let engine = &self.parts.engine;
         let own_off_ms = engine.stats().clock_off_ms;
-        self.parts.clock_off.set(own_off_ms);
+        let doubt_ms = engine.time(now).wall_ms.saturating_sub(engine.store_time(now).wall_ms);
+        self.parts.clock_off.set(Offsets { ahead_ms: own_off_ms, doubt_ms });
         for member in &self.parts.cluster.view().members {
             let off_ms = match member.id == self.parts.me {
                 true => own_off_ms,

@@ -18,11 +18,11 @@ use tokio::io::{AsyncRead, ReadBuf};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::timeout;
 
-use crate::access::{AccessTokens, Caller, Shown};
+use crate::access::{AccessTokens, Caller, Shown, check_at_uncertain_time};
 use crate::identity::{NameError, PeerName};
 use crate::runtime::admission::{Admission, Ticket};
 use crate::runtime::admission::{Tenant, TenantId};
-use crate::runtime::clock::{Clock, ClockOff};
+use crate::runtime::clock::{Clock, ClockOff, Offsets};
 use crate::runtime::limits;
 use crate::runtime::listener::conversation::Account;
 use crate::runtime::metrics::Meters;
@@ -183,10 +183,13 @@ impl ClientPort {
                 Err(_) => return Err(RequestError::DeadlineExceeded),
             }
         }
-        let off_ms = self.clock_off.get().saturating_neg();
-        let now_ms = self.clock.now().wall_ms.saturating_add_signed(off_ms);
-        let admitted = self.access.borrow().admit(shown, token, now_ms);
-        admitted.map_err(|reason| RequestError::Unauthenticated { reason })
+        let Offsets { ahead_ms, doubt_ms } = self.clock_off.get();
+        let now_ms = self.clock.now().wall_ms.saturating_add_signed(ahead_ms.saturating_neg());
+        let access = self.access.borrow();
+        check_at_uncertain_time(self.me, now_ms.saturating_sub(doubt_ms)..=now_ms, |at_ms| {
+            let admitted = access.admit(shown, token, at_ms);
+            admitted.map_err(|reason| RequestError::Unauthenticated { reason })
+        })
     }
 
     /// A client's tenant, whose limits apply across all its connections.
