@@ -14,6 +14,7 @@ pub(crate) mod line;
 pub(crate) mod mirror;
 mod planted;
 mod scan;
+mod target_nodes;
 pub(crate) mod write;
 
 use std::collections::BTreeSet;
@@ -53,14 +54,5 @@ async fn is_same_cluster(client: &Client, earlier: &BTreeSet<String>) -> bool {
 async fn warn_of_missed_writes(source: &Client, output: Output) {
     for node in nodes_with_unseen_writes(source, &statuses(source, STATUS_PATIENCE).await) {
         output.warn(&format!("{node}. Writes that it has not passed on may be missing."));
-    }
-}
-
-/// A restore or an import compares its values only with those that it can read.
-async fn warn_of_late_writes(target: &Client, output: Output) {
-    for node in nodes_with_unseen_writes(target, &statuses(target, STATUS_PATIENCE).await) {
-        output.warn(&format!(
-            "{node}. Writes and deletes that it has not passed on are not taken into account, so repeat this command when kv status is healthy."
-        ));
     }
 }

@@ -92,6 +92,11 @@ impl ChangeQueue {
         self.pending.insert(key, since_ms);
     }
 
+    /// Queues a key that may have changed without a notice.
+    pub fn read_again(&mut self, key: &Key) {
+        self.push(key, self.polled_ms());
+    }
+
     /// Takes up to `most` keys to read. Each must be passed to [`ChangeQueue::finish`].
     pub fn take(&mut self, most: usize) -> Vec<Key> {
         let keys = Vec::from_iter(self.ready.drain(..most.min(self.ready.len())));

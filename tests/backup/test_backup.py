@@ -178,6 +178,16 @@ def test_a_restore_undoes_no_removal_of_a_version(cluster, options):
     assert b"39" not in site.history("key", "copy")
 
 
+def test_a_restore_does_not_continue_in_a_bucket_that_is_created_again(cluster):
+    site, _, restore = restore_of_long_history(cluster)
+    os.kill(restore.pid, signal.SIGSTOP)
+    site.eventually("bucket", "delete", "copy", "--force", "--yes")
+    site.kv("bucket", "create", "copy", "--rule", "consensus", "--versioning", "enabled")
+    os.kill(restore.pid, signal.SIGCONT)
+    assert restore.wait() == 6
+    assert site.kv("ls", "-b", "copy") == b""
+
+
 def test_a_restore_reports_a_change_of_versioning(cluster):
     site, _, restore = restore_of_long_history(cluster)
     os.kill(restore.pid, signal.SIGSTOP)
@@ -417,9 +427,10 @@ def test_damage_is_named_before_anything_is_restored(cluster):
     site.kv("bucket", "show", "copy", exits=1)
 
     next(site.dir.glob("repo/1/parts/*/*")).write_bytes(b"")
-    site.kv("backup", "create", "repo", "-b", "default", exits=7)
+    shutil.copytree(site.dir / "repo", site.dir / "with-empty-part")
+    assert b"is a full one" in site.run(KV, "backup", "create", "with-empty-part", "-b", "default").stderr
+    site.kv("backup", "verify", "with-empty-part", "--backup", "latest")
     shutil.rmtree(site.dir / "repo/1/parts")
-    site.kv("backup", "create", "repo", "-b", "default", exits=7)
     site.kv("backup", "create", "repo", "-b", "default", "--full", "--no-reuse")
     data = next(site.dir.glob("repo/3/*/data-*"))
     data.write_bytes(data.read_bytes()[::-1])
@@ -1220,6 +1231,18 @@ def test_a_corrupt_record_is_replaced(cluster, command):
         source.kv("put", "first", "PRECIOUS")
         source.kv("mirror", *site.as_target(), "--once", "--overwrite")
     assert site.kv("get", "first") == b"PRECIOUS"
+
+
+def test_a_put_through_s3_replaces_a_corrupt_record(cluster):
+    site = cluster(1)
+    site.kv("put", "first", "PRECIOUS")
+    site.load("default", range(1000, 1100))
+    site.corrupt_records(b"PRECIOUS")
+    site.eventually("get", "first", exits=7)
+    s3 = site.s3()
+    s3.put_object(Bucket="default", Key="first", Body=b"again")
+    assert site.kv("get", "first") == b"again"
+    assert s3.list_objects_v2(Bucket="default")["KeyCount"] == 101
 
 
 def test_a_layout_change_does_not_turn_a_corrupt_key_into_a_delete(cluster):

@@ -423,6 +423,30 @@ def test_a_signal_at_any_moment_of_the_start_leaves_no_lock_behind_silently(site
         assert warning or not is_held(site, name)
 
 
+def test_a_signal_to_the_group_arrives_once_just_after_the_start(site):
+    script = "trap 'echo signal' TERM; echo began; sleep 0.3 & wait; sleep 0.3 & wait"
+    for _ in range(15):
+        lock = start(
+            site, KV, "lock", "early", "--", "sh", "-c", script, start_new_session=True, stdout=subprocess.PIPE
+        )
+        assert lock.stdout.readline() == b"began\n"
+        os.killpg(lock.pid, signal.SIGTERM)
+        assert lock.communicate(timeout=120)[0] == b"signal\n"
+
+
+@pytest.mark.skipif(os.getuid() != 0, reason="only root can mount /proc")
+def test_a_daemon_stays_although_proc_hides_it(site):
+    """Root without the right to trace, and outside its group, stands in for an ordinary user."""
+    hiding = "unshare", "--mount", "sh", "-c", 'mount -t proc -o hidepid=2 none /proc && exec "$@"', "-"
+    if site.run(*hiding, "true", exits=None).returncode != 0:
+        pytest.skip("this machine allows no mount namespace")
+    user = "setpriv", "--regid", 65534, "--clear-groups", "--bounding-set", "-sys_ptrace"
+    script = "setsid setpriv --reuid 65534 sleep 900 >/dev/null 2>&1 & echo $!; sleep 1"
+    daemon = int(site.run(*hiding, *user, KV, "lock", "hidden", "--", "sh", "-c", script).stdout)
+    assert state(daemon) != "Z"
+    os.kill(daemon, signal.SIGKILL)
+
+
 def test_a_wait_of_zero_does_not_wait(site):
     site.kv("lock", "zero", "--wait", "0s", "--", KV, "lock", "zero", "--wait", "0s", "--", "true", exits=4)
 

@@ -1,5 +1,9 @@
-"""What the gateway answers while the only owner that has an object is down."""
+"""What the gateway answers while the only owner that has an object is down, and copies whose target loses disks."""
 
+import os
+import signal
+
+import pytest
 from harness import KV, code, raw, until
 
 
@@ -18,3 +22,43 @@ def test_two_new_disks_do_not_deny_an_object(cluster):
     # Until the gateway has reconnected, it answers 503 for another reason.
     until(lambda: "might have it" in raw(site, s3, "GET", "/{Bucket}/{Key}".format_map(at)).text, 30)
     assert code(s3.get_object, **at) == code(s3.delete_object, **at) == "ServiceUnavailable"
+
+
+def test_a_mirror_that_is_stopped_copies_again_what_its_target_has_lost(cluster):
+    source, target = cluster(1), cluster(3)
+    source.load("default", [f"old{number}" for number in range(30)])
+    mirror = source.spawn(KV, "mirror", *target.as_target(), "--overwrite")
+    until(lambda: target.values() == source.values())
+    target.kill(["n3"])
+    source.load("default", [f"new{number}" for number in range(20)])
+    until(lambda: target.values() == source.values())
+    os.kill(mirror.pid, signal.SIGSTOP)
+    target.replace_disks(["n1", "n2"])
+    target.start_node("n3")
+    target.eventually("status")
+    mirror.terminate()
+    os.kill(mirror.pid, signal.SIGCONT)
+    assert mirror.wait() == 6 or target.values() == source.values()
+
+
+@pytest.mark.parametrize("command", ["mirror", "restore", "import"])
+def test_a_copy_is_not_called_complete_if_its_target_has_lost_keys_meanwhile(cluster, command):
+    source, target = cluster(1), cluster(3)
+    for site in source, target:
+        site.kv("bucket", "create", "single", "--n", 1)
+        site.eventually("status")
+    source.load("single", [f"k{number}" for number in range(20_000)])
+    if command == "mirror":
+        copy = source.spawn(KV, "mirror", *target.as_target(), "--once")
+    else:
+        source.kv(*{"restore": ("backup", "create"), "import": ("export",)}[command], target.dir / "saved")
+        copy = target.spawn(KV, command, "saved")
+    until(lambda: target.kv("ls", "-b", "single", "--limit", 1))
+    os.kill(copy.pid, signal.SIGSTOP)
+    if copy.poll() is not None or target.values("-b", "single") == source.values("-b", "single"):
+        os.kill(copy.pid, signal.SIGCONT)
+        pytest.skip("the copy has ended before it could be stopped")
+    target.replace_disks(["n2"])
+    target.eventually("status")
+    os.kill(copy.pid, signal.SIGCONT)
+    assert copy.wait() != 0 or target.values("-b", "single") == source.values("-b", "single")

@@ -293,6 +293,27 @@ def test_a_backup_uses_its_old_credentials_after_a_refused_renewal(site, store, 
     site.kv("backup", "create", "s3://backups/kv")
 
 
+def test_a_credential_service_may_throttle_the_first_request(site, store, monkeypatch, tmp_path):
+    use_credential_service(site, store, monkeypatch, tmp_path, lambda: (200, "token"))
+    store.proxy_answers = [(400, b"<Error><Code>Throttling</Code></Error>")]
+    site.kv("backup", "create", "s3://backups/kv")
+
+
+def test_a_backup_does_not_wait_for_a_renewal_that_hangs(site, store, monkeypatch, tmp_path):
+    has_ended = threading.Event()
+
+    def answer():
+        if store.files:
+            has_ended.wait()
+        return 200, "token"
+
+    use_credential_service(site, store, monkeypatch, tmp_path, answer)
+    try:
+        site.kv("backup", "create", "s3://backups/kv")
+    finally:
+        has_ended.set()
+
+
 def test_a_backup_renews_credentials_that_the_store_calls_expired(site, store, monkeypatch, tmp_path):
     use_credential_service(site, store, monkeypatch, tmp_path, None)
     fields = {"AccessKeyId": "id", "SecretAccessKey": "key", "Token": "token", "Expiration": "2100-01-01T00:00:00Z"}
@@ -314,9 +335,13 @@ def test_fixed_credentials_that_have_expired_are_not_tried_again(site, store):
 
 
 def test_a_prune_names_the_files_of_an_unfinished_backup(site, store):
-    store.files["/backups/kv/1/parts/default/" + "0" * 32] = b"part"
-    message = site.run(KV, "backup", "prune", "s3://backups/kv", "--keep-full", 1, exits=1).stderr
-    assert b"s3://backups/kv/1 has 4 B of an unfinished backup" in message
+    prune = KV, "backup", "prune", "s3://backups/kv", "--keep-full", 1
+    site.kv("backup", "create", "s3://backups/kv")
+    store.files = {path: body for path, body in store.files.items() if "kv/1/" in path}
+    assert b"s3://backups/kv/1 has" in site.run(*prune, exits=1).stderr
+    # The folder is another repository.
+    site.kv("backup", "create", "s3://backups/kv/1")
+    assert b"unfinished" not in site.run(*prune, exits=1).stderr
 
 
 @pytest.mark.parametrize("answer", [(400, EXPIRED_TOKEN), (403, b"<Error><Code>InvalidAccessKeyId</Code></Error>")])
@@ -418,6 +443,14 @@ def test_an_error_page_is_quoted_without_the_session_token(site, store):
     failed = site.run(KV, "backup", "ls", "s3://backups/kv", exits=5, AWS_SESSION_TOKEN="a-session-token")
     assert b"Blocked" in failed.stderr
     assert b"a-session-token" not in failed.stderr
+
+
+def test_an_error_page_is_quoted_without_an_escaped_session_token(site, store):
+    token = "firstpiece/secondpiece+lastpiece=="
+    store.proxy_answers = [(403, b"Blocked. " + urllib.parse.quote(token, safe="").encode())]
+    failed = site.run(KV, "backup", "ls", "s3://backups/kv", exits=5, AWS_SESSION_TOKEN=token)
+    assert b"Blocked" in failed.stderr
+    assert b"piece" not in failed.stderr
 
 
 def test_a_store_may_throttle_the_first_requests(site, store):

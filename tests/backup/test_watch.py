@@ -15,6 +15,11 @@ def events(text):
     ]
 
 
+def live(seen):
+    """The keys whose last event has values."""
+    return {key: values for key, values in dict(seen).items() if values}
+
+
 def test_a_watch_follows_through_a_crash_and_a_layout_change(cluster):
     site = cluster(4)
     with (site.dir / "events").open("w") as out:
@@ -30,7 +35,7 @@ def test_a_watch_follows_through_a_crash_and_a_layout_change(cluster):
     def seen():
         return events((site.dir / "events").read_bytes())
 
-    until(lambda: {key: values for key, values in dict(seen()).items() if values} == site.values())
+    until(lambda: live(seen()) == site.values())
     latest, replaced = {}, set()
     for key, values in seen():
         assert not replaced & {(key, value) for value in values}, "it went back"
@@ -133,3 +138,30 @@ def test_watches_and_mirrors_say_when_they_reach_too_few_owners(cluster):
     until(lambda: python_watch.error is None)
     site.kv("put", "flag", "off")
     assert events(watch.stdout.readline()) == [("flag", ["off"])]
+
+
+def test_a_watch_reports_expiries_while_a_node_is_down(cluster):
+    site = cluster(3)
+    site.kv("bucket", "create", "docs", "--rule", "consensus", "--versioning", "enabled")
+    site.kill(["n3"])
+    site.kv("put", "report", "old", "-b", "docs")
+    site.kv("put", "report", "new", "-b", "docs", "--ttl", "8s")
+    site.kv("put", "cart", "stays")
+    site.kv("put", "cart", "goes", "--sibling", "--ttl", "8s")
+    site.kv("put", "heartbeat", "up", "--ttl", "8s")
+    first = events(site.kv("watch", "", "--json", "--state", "state", "--once"))
+    client = site.connect()
+    watches = [client.bucket(name, text=True).watch() for name in ("default", "docs")]
+    seen = {}
+    with (site.dir / "events").open("w") as out:
+        site.spawn(KV, "watch", "", "--json", "--state", "state", stdout=out)
+
+    def has_seen_expiries():
+        for watch in watches:
+            while event := watch.next(0.1):
+                seen[event.key] = list(event.values)
+        return live(seen) == {"cart": ["stays"]}
+
+    until(has_seen_expiries)
+    expected = {"cart": ["stays"]}
+    until(lambda: live(first + events((site.dir / "events").read_bytes())) == expected)

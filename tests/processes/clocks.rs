@@ -155,7 +155,7 @@ fn a_token_is_not_refused_for_good_while_most_known_clocks_are_fast() {
     until("the node cannot tell whether the token has expired", || {
         let ran = site.kv(&get);
         assert_ne!(ran.code, Some(5));
-        ran.stderr.contains("clock off").then_some(())
+        ran.stderr.contains("too few clocks").then_some(())
     });
     site.start_node("n4");
     site.start_node("n5");

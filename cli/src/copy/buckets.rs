@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use kvorum_client::{Client, OperationError};
+use kvorum_client::{Client, OperationError, pinned_names};
 use kvorum_protocol::message::Bucket;
 use kvorum_protocol::{BucketName, BucketSettings, MergeRule, RequestError, Versioning};
 use kvorum_s3::{STATE_BUCKET, configuration_key};
@@ -25,6 +25,11 @@ pub(super) async fn show(target: &Client, name: &BucketName) -> Outcome<Option<B
         Err(error) if error.refusal() == Some(&RequestError::NoSuchBucket) => Ok(None),
         Err(error) => Err(failed(&format!("use the target's bucket {name}"), &error, target)),
     }
+}
+
+/// The name under which requests fail once the bucket is deleted, instead of reaching a later bucket with that name.
+pub(super) fn pinned_name(bucket: &Bucket) -> BucketName {
+    pinned_names(std::slice::from_ref(bucket)).remove(0)
 }
 
 /// Those of the named buckets that exist, or all buckets if none is named.

@@ -42,7 +42,7 @@ use crate::copy::import::source::{Item, Source};
 use crate::copy::import::table::{Blanks, TableOptions};
 use crate::copy::line::Held;
 use crate::copy::scan::KeyRange;
-use crate::copy::warn_of_late_writes;
+use crate::copy::target_nodes::TargetNodes;
 use crate::copy::write::pieces::Feed;
 use crate::copy::write::target::Target;
 use crate::copy::write::value::Value;
@@ -140,7 +140,7 @@ impl ImportArguments {
         };
         let range = KeyRange {
             client: client.clone(),
-            bucket: bucket.name.clone(),
+            bucket: super::buckets::pinned_name(bucket),
             prefix: Bytes::new(),
             patience: Duration::ZERO,
         };
@@ -221,19 +221,23 @@ pub(crate) async fn run(options: &ImportArguments, output: Output) -> Outcome<Ex
     }
     // Cluster time decides which values have expired.
     client.confirm_time().await;
-    warn_of_late_writes(&client, output).await;
+    let nodes = TargetNodes::read(&client).await;
+    nodes.warn_of_late_writes(output);
     let target = |bucket: &Bucket| {
         let target = options.target(&client, bucket, keys.source.is_table());
         (bucket.name.clone(), Arc::new(target))
     };
-    let buckets = buckets.iter().map(target).collect();
+    let targets = buckets.iter().map(target).collect();
     let progress = KeyProgress::begin(output, "Importing", checked.map(|checked| checked.keys));
-    let mut import = Import { client, buckets, progress, output, tally };
+    let mut import = Import { client, buckets: targets, progress, output, tally };
     let wrong = import.write(keys).await;
     let Import { progress, mut tally, .. } = import;
     if wrong.is_none() && tally.is_empty() && !options.prefix.is_empty() {
         let prefix = quoted(options.prefix());
         tally.warn(&format!("no key begins with {prefix}, so nothing was imported"), output);
+    }
+    if tally.written > 0 && tally.failures.is_empty() {
+        nodes.check_no_loss(&buckets, output).await?;
     }
     tally.told(wrong, &name, progress, output)
 }
@@ -296,14 +300,19 @@ async fn prepare(
             ));
         }
     }
-    for bucket in &chosen {
-        if find(&bucket.name).is_none() {
-            let made = client.create_bucket(bucket.name.clone(), bucket.settings.clone()).await;
-            made.map_err(|error| creation_failed(&bucket.name, &error, client))?;
-            output.detail(|| format!("bucket {} was created", bucket.name));
+    let mut targets = Vec::new();
+    for bucket in chosen {
+        if let Some(found) = find(&bucket.name) {
+            targets.push(found.clone());
+            continue;
         }
+        let made = client.create_bucket(bucket.name.clone(), bucket.settings.clone()).await;
+        let mut made = made.map_err(|error| creation_failed(&bucket.name, &error, client))?;
+        output.detail(|| format!("bucket {} was created", bucket.name));
+        // The answer has the generation that the bucket has in this cluster.
+        targets.push(made.answer.buckets.pop().unwrap_or_else(|| bucket.clone()));
     }
-    Ok(chosen.into_iter().map(|bucket| find(&bucket.name).unwrap_or(bucket).clone()).collect())
+    Ok(targets)
 }
 
 fn table_bucket<'a>(

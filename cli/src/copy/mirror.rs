@@ -360,6 +360,22 @@ impl Mirror<'_> {
 
     /// Ends only with `--once`.
     async fn watch_progress(&self, step: &Step) -> Outcome<()> {
+        loop {
+            self.await_complete(step).await?;
+            // The scan that a possible loss has started ends the wait, however long it takes.
+            let doubt = lasting(deadline(&self.options.connection), || async {
+                self.doubt_about_target().await.filter(|_| !self.is_repeating_scan())
+            });
+            if let Some(doubt) = doubt.await {
+                return Err(incomplete(&Failure::unavailable(doubt)));
+            }
+            if !self.is_repeating_scan() {
+                return Ok(());
+            }
+        }
+    }
+
+    async fn await_complete(&self, step: &Step) -> Outcome<()> {
         let is_complete = || {
             self.status.has_caught_up()
                 && !self.is_repeating_scan()
@@ -398,7 +414,14 @@ impl Mirror<'_> {
             sleep(CHECK_EVERY).await;
         }
         self.copy_buckets_within(Duration::MAX).await?;
-        while self.status.behind(*asked).is_some() {
+        loop {
+            while self.status.behind(*asked).is_some() {
+                sleep(CHECK_EVERY).await;
+            }
+            *obstacle = self.doubt_about_target().await;
+            if obstacle.is_none() && self.status.behind(*asked).is_none() {
+                break;
+            }
             sleep(CHECK_EVERY).await;
         }
         while self.has_postponed_configuration() {

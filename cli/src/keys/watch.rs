@@ -10,7 +10,7 @@ use std::time::Duration;
 use clap::Args;
 use kvorum_client::watch::{Event, Watch};
 use kvorum_client::{OperationError, Topology};
-use kvorum_protocol::{BucketName, Key, RequestError};
+use kvorum_protocol::{BucketName, ErrorClass, Key, RequestError};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
@@ -114,7 +114,9 @@ async fn follow(options: &WatchArguments, output: Output) -> Outcome<ExitCode> {
     let client = connect(&options.connection, output).await?;
     options.check_origin(origin, &client.topology())?;
     let save = |watch: &Watch, journal: &mut _| options.save(watch, &client.topology(), journal);
-    let failed = |error| cannot_watch(&options.bucket, &error, &client.topology());
+    let failed = |error, watch: &Watch| {
+        cannot_watch(&options.bucket, watch.failing_key(), &error, &client.topology())
+    };
     let mut watch = client
         .bucket_named(options.bucket.clone())
         .resume_watch(options.prefix.as_bytes().to_vec(), state);
@@ -163,14 +165,14 @@ async fn follow(options: &WatchArguments, output: Output) -> Outcome<ExitCode> {
                 break Err(error);
             }
             (Some(error), None) => {
-                output.warn(&format!("{}. Retrying.", failed(error)));
+                output.warn(&format!("{}. Retrying.", failed(error, &watch)));
                 Some(began)
             }
             (error, since) => error.and(since),
         };
     };
     save(&watch, &mut journal)?;
-    ended.map_err(failed)?;
+    ended.map_err(|error| failed(error, &watch))?;
     if options.once && is_interrupted {
         return Err(Failure::new(ExitCode::Unknown, "interrupted before the watch had caught up"));
     }
@@ -186,14 +188,25 @@ fn warn_of_silence(watch: &Watch, topology: &Topology, has_warned: &mut bool, ou
     *has_warned = silent.is_some();
 }
 
-fn cannot_watch(bucket: &BucketName, error: &OperationError, topology: &Topology) -> Failure {
+fn cannot_watch(
+    bucket: &BucketName,
+    key: Option<&Key>,
+    error: &OperationError,
+    topology: &Topology,
+) -> Failure {
     match error.refusal() {
         Some(RequestError::OldNode { node }) if topology.is_down(node) => {
             Failure::unavailable(format!(
                 "cannot watch bucket {bucket}: {node} is down, and may run a release without watches"
             ))
         }
-        _ => explain::read(&format!("watch bucket {bucket}"), error, topology),
+        _ => {
+            let doing = match key.filter(|_| error.class() == ErrorClass::Damaged) {
+                Some(key) => format!("watch {} of bucket {bucket}", key_text(key)),
+                None => format!("watch bucket {bucket}"),
+            };
+            explain::read(&doing, error, topology)
+        }
     }
 }
 

@@ -90,17 +90,23 @@ pub(crate) fn create_state(path: &Path) -> io::Result<File> {
 
 /// Writes a program's state. After a crash, the file has either the old or the new bytes.
 pub(crate) fn write_state(path: &Path, bytes: &[u8]) -> Outcome<()> {
-    let write = || {
-        let path = match Target::of(path)? {
-            Target::Stream(mut file) => return file.write_all(bytes),
-            Target::File(path) => path,
-        };
-        let new = beside(&path, "new");
-        let mut file = create_state(&new)?;
-        file.write_all(bytes)?;
-        replace(&file, Some(&new), &path).map(drop)
+    let unwritable = |error| Failure::file("write", path, &error);
+    let target = match Target::of(path).map_err(unwritable)? {
+        Target::Stream(mut file) => return file.write_all(bytes).map_err(unwritable),
+        Target::File(target) => target,
     };
-    write().map_err(|error| Failure::file("write", path, &error))
+    let new = beside(&target, "new");
+    let mut file = create_state(&new).map_err(|error| {
+        let advice = is_forbidden(&error).then(|| {
+            format!(
+                "It is replaced by way of {}, so its directory must be writable.",
+                new.display()
+            )
+        });
+        unwritable(error).advise_all(advice)
+    })?;
+    file.write_all(bytes).map_err(unwritable)?;
+    replace(&file, Some(&new), &target).map(drop).map_err(unwritable)
 }
 
 /// Opens a file with a program's state; `None` if it does not exist.

@@ -618,7 +618,9 @@ fn can_be_hedged(request: &Request, topology: &Topology) -> bool {
     // The refusal of an item would not cover the hedge.
     let has_conditions = matches!(request.bare(), Request::BatchPut(batch)
         if topology.is_consensus(&batch.bucket) || !is_known(request, topology));
-    request.options().is_some() && !is_for_one && !has_conditions
+    // A gateway polls with this list, and must not wait long for a node that has crashed.
+    let is_repeatable = request.options().is_some() || matches!(request, Request::LocalList { .. });
+    is_repeatable && !is_for_one && !has_conditions
 }
 
 /// Whether the topology lists the request's bucket, if it has one. An unlisted bucket may have been created since the last refresh.

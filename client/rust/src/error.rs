@@ -8,6 +8,7 @@ use std::sync::Arc;
 
 use kvorum_protocol::codec::{DecodeError, Invalid};
 use kvorum_protocol::frame::FrameError;
+use kvorum_protocol::message::OwnerCause;
 use kvorum_protocol::message::{ErrorClass, RequestError};
 use kvorum_protocol::{CertificateFault, OperationId};
 use kvorum_ring::NodeId;
@@ -93,7 +94,7 @@ pub enum ConnectError {
 }
 
 impl ConnectError {
-    /// Whether the node does not know the access token, and has no majority to tell whether it is new or wrong. A retry may succeed.
+    /// Whether the node needs more members to tell whether the access token is new, wrong or expired. A retry may succeed.
     pub fn is_unchecked_token(&self) -> bool {
         matches!(self, ConnectError::Refused(error) if lacks_majority(error))
     }
@@ -110,7 +111,11 @@ fn lacks_majority(refusal: &RequestError) -> bool {
 }
 
 fn describe_refusal(refusal: &RequestError) -> String {
-    if lacks_majority(refusal) {
+    let has_clock_skew = matches!(refusal, RequestError::Unavailable { causes, .. }
+        if causes.iter().any(|it| it.cause == OwnerCause::ClockSkew));
+    if has_clock_skew {
+        "the node knows too few clocks to tell whether the access token has expired".to_owned()
+    } else if lacks_majority(refusal) {
         format!(
             "the node does not know the access token, and no majority of the members confirms that it has all tokens ({refusal})"
         )

@@ -13,6 +13,8 @@
 //! # }
 //! ```
 
+mod expiries;
+
 use std::collections::{BTreeMap, VecDeque};
 
 use bytes::Bytes;
@@ -23,6 +25,7 @@ use kvorum_protocol::{Context, Key};
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 
+use self::expiries::Expiries;
 use crate::changes::{Changes, SilentOwners};
 use crate::{Bucket, OperationError, limits};
 
@@ -56,6 +59,7 @@ pub struct Watch {
     prefix: Bytes,
     changes: Changes,
     delivered: Delivered,
+    expiries: Expiries,
     page: JoinSet<Result<DigestPage, OperationError>>,
     reads: JoinSet<Vec<Read>>,
     read: VecDeque<Read>,
@@ -73,10 +77,20 @@ impl Bucket {
     pub fn resume_watch(&self, prefix: impl Into<Bytes>, mut state: BTreeMap<Key, u128>) -> Watch {
         let prefix = prefix.into();
         state.retain(|key, _| key.as_bytes().starts_with(&prefix));
-        let (page, reads, read) = Default::default();
+        let (expiries, page, reads, read) = Default::default();
         let (changes, delivered) =
             (self.changes(prefix.clone()), Delivered { digests: state, after: None });
-        Watch { bucket: self.clone(), prefix, changes, delivered, page, reads, read, error: None }
+        Watch {
+            bucket: self.clone(),
+            prefix,
+            changes,
+            delivered,
+            expiries,
+            page,
+            reads,
+            read,
+            error: None,
+        }
     }
 }
 
@@ -116,6 +130,12 @@ impl Watch {
         self.changes.error().or_else(|| Some(self.error.clone()?.1))
     }
 
+    /// The key whose read has caused [`Watch::error`], if it concerns only one.
+    pub fn failing_key(&self) -> Option<&Key> {
+        let (key, _) = self.error.as_ref().filter(|_| self.changes.error().is_none())?;
+        key.as_ref()
+    }
+
     /// The nodes whose silence delays the changes of some keys at present, if there are any.
     pub fn silent_owners(&self) -> Option<SilentOwners> {
         self.changes.silent_owners()
@@ -125,9 +145,10 @@ impl Watch {
     async fn step(&mut self) -> Result<Option<Event>, OperationError> {
         if let Some((key, state)) = self.read.pop_front() {
             self.changes.queue().finish(&key, state.is_ok());
-            let changed = self
-                .unless_permanent(Some(&key), state)?
-                .filter(|it| self.delivered.note(&key, it.digest));
+            let changed = self.unless_permanent(Some(&key), state)?.filter(|state| {
+                let digest = self.expiries.note(&key, state, self.bucket.client.time_ms());
+                self.delivered.note(&key, digest)
+            });
             return Ok(changed.map(|KeyState { versions, merged, context, .. }| {
                 let values = versions.into_iter().map(|it| it.value).collect();
                 Event { key, values, merged, context: context.unwrap_or(Context::EMPTY) }
@@ -137,7 +158,8 @@ impl Watch {
         tokio::select! {
             Some(Ok(read)) = self.reads.join_next() => self.read.extend(read),
             Some(Ok(page)) = self.page.join_next() => {
-                if let Some(page) = self.unless_permanent(None, page)? {
+                if let Some(mut page) = self.unless_permanent(None, page)? {
+                    self.expiries.mix_into(&mut page);
                     self.delivered.compare(page, &mut self.changes.queue());
                 }
             }
@@ -160,6 +182,10 @@ impl Watch {
     }
 
     fn begin_requests(&mut self) {
+        let now_ms = self.bucket.client.time_ms();
+        while let Some(key) = self.expiries.take_due(now_ms) {
+            self.changes.queue().read_again(&key);
+        }
         if self.page.is_empty()
             && self.changes.has_positions()
             && Delivered::wants_page(&mut self.changes.queue())

@@ -70,7 +70,14 @@ pub(crate) fn translate(error: OperationError) -> S3Error {
         (ErrorClass::Damaged, _) => S3ErrorCode::InternalError,
         _ => S3ErrorCode::ServiceUnavailable,
     };
-    let mut translated = S3Error::with_message(code, error.to_string());
+    let message = match error.refusal() {
+        // A listing reports a key that it cannot read in the same way.
+        Some(RequestError::Uncovered { .. }) => {
+            "The listing needs nodes that are down, or has met a corrupt key. kv status tells which.".to_owned()
+        }
+        _ => error.to_string(),
+    };
+    let mut translated = S3Error::with_message(code, message);
     translated.set_source(Box::new(error));
     translated
 }

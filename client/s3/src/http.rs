@@ -9,6 +9,7 @@ mod body;
 mod chunks;
 mod form;
 mod form_data;
+mod order;
 mod response;
 mod rewrite;
 mod screen;

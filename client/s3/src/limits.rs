@@ -82,6 +82,9 @@ pub(crate) const LINGER_PAUSE: Duration = Duration::from_secs(2);
 /// How long a stopping gateway waits for its requests. It is below the systemd unit's timeout.
 pub(crate) const STOP_PATIENCE: Duration = Duration::from_secs(25);
 
+/// How long an interrupted CreateBucket can be completed by repeating it. This outlasts the retries of SDKs.
+pub(crate) const CREATION_AGE: Duration = Duration::from_secs(600);
+
 /// How long keys, buckets and their configurations are cached.
 pub(crate) const REFRESH: Duration = Duration::from_secs(1);
 

@@ -1,8 +1,9 @@
-//! Applies the lifecycle rules of all buckets, twice a day.
+//! Applies the lifecycle rules of all buckets, twice a day. A sweep that fails is repeated every hour.
 //!
 //! Each delete is conditional on the revision that the sweep has read. So a concurrent put wins, and several gateways may sweep at once.
 //! A TTL would not do, because it would destroy objects after their rule was removed.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
@@ -10,9 +11,9 @@ use futures_util::{TryStreamExt, stream};
 use kvorum_client::Bucket;
 use kvorum_protocol::message::{KeyVersion, KeyVersions};
 use kvorum_protocol::{RequestError, VersionEdit};
-use s3s::S3Result;
 use s3s::dto::LifecycleRule;
-use tokio::time::{Instant, sleep};
+use s3s::{S3Error, S3Result};
+use tokio::time::{Instant, sleep, sleep_until};
 
 use crate::api::lifecycle::{due_ms, enabled, expires_ms, filter, selects};
 use crate::api::list::Scan;
@@ -38,20 +39,49 @@ pub(crate) async fn run(gateway: Arc<Gateway>) {
     // Gateways that start together should not sweep together.
     sleep((day / 24).mul_f64(rand::random())).await;
     loop {
-        let known = gateway.catalog.known().unwrap_or_default();
-        for (name, bucket) in known.buckets.iter().filter(|(_, it)| it.is_consensus()) {
-            let sweep = Sweep { gateway: &gateway, bucket, day_ms: day.as_millis() as u64 };
-            if let Err(error) = sweep.run().await {
-                gateway.metrics.failed_sweeps.fetch_add(1, Ordering::Relaxed);
-                tracing::warn!(
-                    bucket = name,
-                    error = error.message(),
-                    "the lifecycle rules are left to the next sweep"
-                );
+        let mut swept = BTreeSet::new();
+        let mut is_complete = sweep_remaining(&gateway, &mut swept).await;
+        let next_at = Instant::now() + day / 2;
+        while !is_complete && Instant::now() + day / 24 < next_at {
+            sleep(day / 24).await;
+            is_complete = sweep_remaining(&gateway, &mut swept).await;
+        }
+        sleep_until(next_at).await;
+    }
+}
+
+/// Sweeps the buckets that are not in `swept`, and adds those that succeed. Returns whether all have.
+async fn sweep_remaining(gateway: &Gateway, swept: &mut BTreeSet<String>) -> bool {
+    let report = |bucket: Option<&str>, error: S3Error| {
+        gateway.metrics.failed_sweeps.fetch_add(1, Ordering::Relaxed);
+        let error = error.message();
+        tracing::warn!(bucket, error, "cannot apply the lifecycle rules; trying again in an hour");
+    };
+    let known = match gateway.catalog.known() {
+        Ok(known) => known,
+        Err(error) => {
+            report(None, error);
+            return false;
+        }
+    };
+    let day_ms = gateway.options.lifecycle_day.as_millis() as u64;
+    let mut is_complete = true;
+    for (name, bucket) in &known.buckets {
+        if !bucket.is_consensus() || swept.contains(name) {
+            continue;
+        }
+        let sweep = Sweep { gateway, bucket, day_ms };
+        match sweep.run().await {
+            Ok(()) => {
+                swept.insert(name.clone());
+            }
+            Err(error) => {
+                report(Some(name), error);
+                is_complete = false;
             }
         }
-        sleep(day / 2).await;
     }
+    is_complete
 }
 
 struct Sweep<'a> {

@@ -134,11 +134,12 @@ def test_a_gateways_certificate_serves_objects_and_cannot_change_the_cluster():
             site.kv(*command.split(), *own, exits=5)
 
 
-def test_the_public_lists_and_aborts_only_its_own_uploads(site, s3, bucket, at):
+def test_the_public_uses_only_its_own_uploads(site, s3, bucket, at):
     s3.put_bucket_acl(Bucket=bucket, ACL="public-read-write")
     anyone = unsigned(site, s3)
     for initiator, expected in (s3, "AccessDenied"), (anyone, None):
         upload = at | {"UploadId": initiator.create_multipart_upload(**at)["UploadId"]}
+        assert code(anyone.upload_part, **upload, PartNumber=1, Body=b"") == expected
         assert code(anyone.list_parts, **upload) == expected
         assert code(anyone.abort_multipart_upload, **upload) == expected
 

@@ -426,7 +426,9 @@ def test_a_signed_body_that_was_lost_is_the_clients_fault(site, s3, bucket):
     assert end(begin(url, signed(site, url, {}, hashlib.sha256(b"lost").hexdigest()), 0)) == "XAmzContentSHA256Mismatch"
 
 
-@pytest.mark.parametrize("query", ["start-after=a", "continuation-token=a", "list-type=2&marker=a"])
+@pytest.mark.parametrize(
+    "query", ["start-after=a", "continuation-token=a", "list-type=2&marker=a", "KeyMarker=a&uploads="]
+)
 def test_a_listing_refuses_the_position_of_the_other_version(site, s3, bucket, query):
     assert raw(site, s3, "GET", f"/{bucket}?{query}").status == 400
 

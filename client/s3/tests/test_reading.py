@@ -119,12 +119,17 @@ def test_of_a_public_and_a_private_creation_of_one_bucket_only_one_succeeds(site
 
 def test_only_an_interrupted_creation_of_a_bucket_is_resumed(site):
     s3 = client(site.gateway("--public-acls")["endpoint"], site.key)
-    # A gateway that dies after its first step leaves such a bucket.
-    for name in "interrupted", "used":
+    s3.create_bucket(Bucket="model", ACL="public-read")
+    (key,) = site.kv("ls", "bucket/model/", "-b", "s3_state").split()
+    requested = site.kv("get", key.decode(), "-b", "s3_state")
+    # A gateway that dies before its last step leaves this state.
+    for name in "interrupted", "used", "closed":
+        site.kv("put", f"creating/{name}", "-b", "s3_state", stdin=requested)
         site.kv("bucket", "create", name, "--rule", "consensus")
     site.kv("put", "secret", "x", "-b", "used")
-    s3.create_bucket(Bucket="private")
-    for name in "interrupted", "used", "private":
+    s3.put_bucket_acl(Bucket="closed", ACL="private")
+    site.kv("bucket", "create", "private", "--rule", "consensus")
+    for name in "interrupted", "used", "closed", "private":
         is_resumed = name == "interrupted"
         expected = None if is_resumed else "BucketAlreadyOwnedByYou"
         assert code(s3.create_bucket, Bucket=name, ACL="public-read") == expected

@@ -239,7 +239,7 @@ fn report(
         format!("Backup {number} is complete except for {count} that could not be read in full.");
     Err(Failure::new(code, message)
         .advise("Such a key has its intact versions and siblings. If there are none, it has its state from the previous backup, unless --no-reuse was given.")
-        .advise("kv repair ls names lost values. kv backup prune keeps an older backup that has one."))
+        .advise("kv repair ls names lost values, and kv repair key KEY the lost old versions of a key. kv backup prune keeps an older backup that has one."))
 }
 
 /// Refuses a repository with another scope. Returns the newest manifest that is readable.
@@ -289,7 +289,7 @@ async fn previous(
     let is_shortened = match chain.stored_bytes().await {
         Ok(bytes) => chain.manifests.first().is_some_and(|it| bytes < it.chain_bytes),
         // A full backup stores a missing or empty part again.
-        Err(failure) if failure.code() == ExitCode::Damaged && options.full => true,
+        Err(failure) if failure.code() == ExitCode::Damaged => true,
         Err(failure) => return Err(failure),
     };
     if is_shortened {

@@ -11,16 +11,20 @@ use async_trait::async_trait;
 use object_store::aws::{AmazonS3Builder, AmazonS3ConfigKey, AwsCredential, AwsCredentialProvider};
 use object_store::client::HttpError;
 use object_store::{CredentialProvider, Error};
+use tokio::time::timeout;
 
 use crate::copy::backup::store_error::{
-    causes, element_text, is_expired_token, root_cause, status_of,
+    causes, element_text, may_have_expired, root_cause, status_of,
 };
 
 /// The `store` of an error that comes from the source of the credentials.
 const SOURCE: &str = "credentials";
 
+/// How long a renewal may delay the requests, while there are earlier credentials.
+const RENEWAL_PATIENCE: Duration = Duration::from_secs(5);
+
 /// After a failed renewal, the service is not asked again for this long.
-const RENEWAL_PAUSE: Duration = Duration::from_secs(10);
+const RENEWAL_PAUSE: Duration = Duration::from_secs(20);
 
 #[derive(Debug, thiserror::Error)]
 #[error("they contain a character that no header can have")]
@@ -106,17 +110,11 @@ impl CheckedCredentials {
     /// Forgets the credentials if this answer of the store may mean that they have expired. Returns whether to repeat the request.
     pub(super) fn discard_if_expired(&self, error: &Error) -> bool {
         let is_fixed = self.builder.get_config_value(&AmazonS3ConfigKey::SecretAccessKey).is_some();
-        if is_fixed || is_of_credentials(error) {
-            return false;
-        }
-        let mut state = self.state();
-        // Some stores call an expired key unknown.
-        let is_overdue = state.renewal_failed_at.is_some() && status_of(error) == Some(403);
-        if !is_overdue && !is_expired_token(error) {
+        if is_fixed || is_of_credentials(error) || !may_have_expired(error) {
             return false;
         }
         let Ok(fresh) = State::new(&self.builder) else { return false };
-        *state = fresh;
+        *self.state() = fresh;
         true
     }
 
@@ -148,19 +146,19 @@ impl CredentialProvider for CheckedCredentials {
         if let Some(file) = &self.token_file {
             file.check().map_err(of_source)?;
         }
-        let fetched = self.fetch().await;
-        let mut state = self.state();
-        match fetched {
-            Ok(credentials) => {
-                state.last = Some(Arc::clone(&credentials));
-                state.renewal_failed_at = None;
-                Ok(credentials)
-            }
-            Err(error) => {
-                state.renewal_failed_at = Some(Instant::now());
-                state.last.clone().ok_or(error)
-            }
-        }
+        let last = self.state().last.clone();
+        let credentials = match last {
+            None => self.fetch().await?,
+            Some(last) => match timeout(RENEWAL_PATIENCE, self.fetch()).await {
+                Ok(Ok(renewed)) => renewed,
+                Ok(Err(_)) | Err(_) => {
+                    self.state().renewal_failed_at = Some(Instant::now());
+                    return Ok(last);
+                }
+            },
+        };
+        self.state().last = Some(Arc::clone(&credentials));
+        Ok(credentials)
     }
 }
 

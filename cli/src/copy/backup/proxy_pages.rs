@@ -156,9 +156,13 @@ async fn with_quotable_body(
     let (parts, body) = response.into_parts();
     let mut text = String::from_utf8_lossy(&body.bytes().await?).into_owned();
     for secret in secrets.iter().flatten().filter_map(|it| it.to_str().ok()) {
-        // Masking a shorter one, as local stores use, could garble the error's code.
-        if secret.len() >= SHORTEST_SECRET_BYTES {
-            text = text.replace(secret, "...");
+        // A page may escape a secret's punctuation in any way, so each run of letters and digits is masked by itself.
+        let runs = secret.split(|it: char| !it.is_ascii_alphanumeric());
+        // Masking a shorter text, such as the keys of local stores, could garble the error's code.
+        for piece in
+            std::iter::once(secret).chain(runs).filter(|it| it.len() >= SHORTEST_SECRET_BYTES)
+        {
+            text = text.replace(piece, "...");
         }
     }
     Ok(HttpResponse::from_parts(parts, text.into_bytes().into()))

@@ -23,7 +23,7 @@ use crate::terminal::output::{Output, Step, units};
 /// The files that are removed at the same time.
 const REMOVALS: usize = 16;
 
-const AFTER_LOSS_ADVICE: &str = "kv backup verify names the intact backups. Restore what was lost, or delete what kv repair ls names. Then make a backup, and prune again. After a possible loss, add --accept-loss.";
+const AFTER_LOSS_ADVICE: &str = "kv backup verify names the intact backups. Restore what was lost, or delete what kv repair ls names, and the old versions that a full backup leaves out. Then make a backup, and prune again. After a possible loss, add --accept-loss.";
 
 #[derive(Debug, Clone, Args)]
 pub(crate) struct PruneArguments {
@@ -121,7 +121,9 @@ async fn warn_of_unfinished_backup(repository: &Repository, output: Output) -> O
     let next = repository.numbers().await?.last().map_or(1, |newest| newest + 1);
     let files = repository.list(&next.to_string()).await?;
     let bytes = files.values().sum();
-    if bytes > 0 {
+    // A mistyped path may lead to a folder with that name that has other contents, such as a whole repository.
+    let is_of_backup = files.keys().all(|file| backup_of(file).is_some());
+    if bytes > 0 && is_of_backup {
         output.warn(&format!(
             "{}/{next} has {} of an unfinished backup, which the next run reuses. To free that space instead, make sure that no backup is running and that kv backup ls does not list {next}, and delete that folder.",
             repository.name,
@@ -256,7 +258,7 @@ async fn with_last_copies(
                         "Nothing was removed, because backup {number} may have the last copy of a value of bucket {name}."
                     );
                     return Err(failure.advise_only(advice).advise(
-                        "If it stays unreadable, replace or delete the values that kv repair ls names, and make a backup.",
+                        "If it stays unreadable, replace or delete the values that kv repair ls names or a full backup leaves out, and make a backup.",
                     ));
                 }
                 read => read?,

@@ -245,11 +245,12 @@ impl Repository {
 
     /// Fails with an error that waiting is unlikely to end, such as that of a mistyped address.
     pub(super) fn check_first_answer<T>(&self, answer: Result<T, Error>) -> Outcome<()> {
-        match answer {
-            Err(error) if !matches!(status_of(&error), Some(408 | 429 | 500..)) => {
-                Err(self.failure("list", "", &error))
-            }
-            _ => Ok(()),
+        let Err(error) = answer else { return Ok(()) };
+        match status_of(&error) {
+            Some(408 | 429 | 500..) => Ok(()),
+            // Amazon's credential services throttle with this status.
+            Some(400) if may_pass(&error) => Ok(()),
+            _ => Err(self.failure("list", "", &error)),
         }
     }
 

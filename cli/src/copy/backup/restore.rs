@@ -22,10 +22,11 @@ use crate::copy::backup::location::Location;
 use crate::copy::backup::maintain::warn_of_losses;
 use crate::copy::planted::Planted;
 use crate::copy::scan::{ABSENT, Batch, KeyRange, lower};
+use crate::copy::target_nodes::TargetNodes;
 use crate::copy::write::target::{Copier, Wanted, Written, drop_expired, needs_versioning};
 use crate::copy::write::value::LargeValues;
 use crate::copy::write::{Done, Doubts, Existing};
-use crate::copy::{buckets, export, warn_of_late_writes};
+use crate::copy::{buckets, export};
 use crate::keys::in_flight::InFlight;
 use crate::keys::transfer::{deadline, has_large};
 use crate::terminal::args::ConnectionArguments;
@@ -117,8 +118,9 @@ pub(crate) async fn run(options: &RestoreArguments, output: Output) -> Outcome<E
         ));
     }
     warn_of_losses(&repository, backup, output).await;
+    let nodes = TargetNodes::read(&restore.client).await;
     if options.existing.is_some() || options.delete {
-        warn_of_late_writes(&restore.client, output).await;
+        nodes.warn_of_late_writes(output);
     }
     let mut tally = Tally { backup, ..Tally::default() };
     let mut targets = Vec::new();
@@ -132,6 +134,7 @@ pub(crate) async fn run(options: &RestoreArguments, output: Output) -> Outcome<E
 
     let mut progress =
         KeyProgress::begin(output, &format!("Restoring backup {backup}"), Some(total));
+    let target_buckets = Vec::from_iter(targets.iter().map(|(_, (target, _))| target.clone()));
     for (saved, (target, postponed)) in targets {
         tally.left_out += restore.left_out(saved).count() as u64;
         if saved.is_configuration_left_out && options.into.is_none() {
@@ -154,6 +157,9 @@ pub(crate) async fn run(options: &RestoreArguments, output: Output) -> Outcome<E
             tally.failures.push(failure);
             break;
         }
+    }
+    if tally.failures.is_empty() {
+        tally.failures.extend(nodes.check_no_loss(&target_buckets, output).await.err());
     }
     let is_pruned = tally.failures.last() == Some(&repository.pruned(backup));
     tally.report(options, is_pruned, progress, output)
@@ -247,7 +253,7 @@ impl Restore<'_> {
     fn range(&self, bucket: &Bucket) -> KeyRange {
         KeyRange {
             client: self.client.clone(),
-            bucket: bucket.name.clone(),
+            bucket: buckets::pinned_name(bucket),
             prefix: self.prefix.clone(),
             patience: deadline(&self.options.connection),
         }

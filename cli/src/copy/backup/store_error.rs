@@ -84,8 +84,12 @@ pub(super) fn is_full(error: &Error) -> bool {
         || has_code(error, &QUOTA_CODES)
 }
 
-pub(super) fn is_expired_token(error: &Error) -> bool {
-    has_code(error, &["ExpiredToken", "TokenRefreshRequired"])
+/// Whether the store's answer is one for expired temporary credentials. Some stores call those unknown.
+pub(super) fn may_have_expired(error: &Error) -> bool {
+    has_code(
+        error,
+        &["ExpiredToken", "TokenRefreshRequired", "InvalidAccessKeyId", "InvalidTokenId"],
+    )
 }
 
 /// Whether the store has moved a file to an archive, from which it must be retrieved before a read.

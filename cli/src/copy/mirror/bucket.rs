@@ -10,7 +10,7 @@ use bytes::Bytes;
 use futures_util::future::join;
 use kvorum_client::changes::Changes;
 use kvorum_protocol::message::{Bucket, KeyState, KeyVersion, KeyVersions};
-use kvorum_protocol::{BucketSettings, Dot, Key};
+use kvorum_protocol::{BucketSettings, Dot, Key, Versioning};
 use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
@@ -27,7 +27,7 @@ use crate::copy::mirror::state::Pair;
 use crate::copy::mirror::status::{Lost, Status};
 use crate::copy::planted::Planted;
 use crate::copy::scan::{ABSENT, BATCH_KEYS, KeyRange, RETRY_PAUSE, has_value, is_lasting};
-use crate::copy::write::target::{Copier, Wanted, Written};
+use crate::copy::write::target::{Copier, Wanted, Written, needs_versioning};
 use crate::copy::write::value::LargeValues;
 use crate::copy::write::{Done, Doubts, Existing};
 use crate::keys::transfer::{deadline, has_large};
@@ -310,6 +310,21 @@ impl BucketMirror {
         Ok(())
     }
 
+    /// Whether the target may have lost writes that no scan has looked for. Starts that scan if it can.
+    pub(super) fn unscanned_loss(&self, target: &Disks) -> Loss {
+        let loss = self.target_guard.loss(target);
+        if loss != Loss::Possible {
+            return loss;
+        }
+        if self.target_guard.has_scanned(target) {
+            return Loss::Impossible;
+        }
+        if target.is_settled && !self.changes.queue().needs_scan() {
+            self.repeat_scan();
+        }
+        loss
+    }
+
     async fn follow_lost_copies(self: Arc<Self>) {
         loop {
             let since = Instant::now();
@@ -397,6 +412,7 @@ impl BucketMirror {
                     continue;
                 }
                 Err(failure) => {
+                    let failure = self.unless_awaiting_versioning(&entry, failure);
                     failed.push((entry.key, failure));
                     continue;
                 }
@@ -419,6 +435,18 @@ impl BucketMirror {
             }
         }
         copied
+    }
+
+    /// Replaces the nodes' refusal of a version. A key may be read before the mirror has seen that its bucket has got versioning.
+    fn unless_awaiting_versioning(&self, entry: &KeyVersions, failure: Failure) -> Failure {
+        let has_versioning = self.copier.target.settings().versioning() != Versioning::Off;
+        if failure.code() != ExitCode::Usage || has_versioning || !needs_versioning(entry) {
+            return failure;
+        }
+        let bucket = self.source.bucket.plain();
+        Failure::unavailable(format!(
+            "the versions in bucket {bucket} wait until its versioning is enabled in the target"
+        ))
     }
 
     /// The keys fail while the target has an S3 configuration under which they must not be written. Deletes are safe under any.
@@ -446,7 +474,7 @@ impl BucketMirror {
             Err(failure) => {
                 // A bucket may outlive more failed nodes than its configuration. Without a loss, that is as the mirror last saw it.
                 let disks = self.nodes.target_disks_quickly(began).await;
-                if self.target_guard.loss(&disks) == Loss::Possible {
+                if self.target_guard.loss(&disks) != Loss::Impossible {
                     return Err(Failure::unavailable(failure.message()));
                 }
                 Bytes::new()

@@ -15,7 +15,8 @@ use kvorum_protocol::message::Bucket;
 use kvorum_protocol::{BucketName, BucketSettings, Versioning};
 use tokio::task::JoinSet;
 
-use crate::copy::disks::{Copies, Disks};
+use crate::copy::buckets::pinned_name;
+use crate::copy::disks::{Copies, Disks, Loss};
 use crate::copy::mirror::bucket::BucketMirror;
 use crate::copy::mirror::configuration::TargetConfiguration;
 use crate::copy::mirror::losses::LossGuard;
@@ -72,10 +73,6 @@ enum BucketCopy {
     Outdated,
     /// An S3 configuration is corrupt. Further keys might be published or expired under the target's, so none is copied.
     UnknownConfiguration,
-}
-
-fn pinned_name(bucket: &Bucket) -> BucketName {
-    pinned_names(std::slice::from_ref(bucket)).remove(0)
 }
 
 /// A bucket's rule is fixed, and its versioning is never turned off.
@@ -319,6 +316,30 @@ impl Mirror<'_> {
 
     pub(super) fn is_repeating_scan(&self) -> bool {
         self.tasks.borrow().values().any(|task| task.bucket.is_repeating_scan())
+    }
+
+    /// Why the target may lack keys that were copied to it. The mirror asks this last, before it reports a complete copy.
+    pub(super) async fn doubt_about_target(&self) -> Option<String> {
+        let losses = |disks: Disks| {
+            Vec::from_iter(self.tasks.borrow().values().map(|it| it.bucket.unscanned_loss(&disks)))
+        };
+        let mut found = losses(self.nodes.target_disks_quickly(Instant::now()).await);
+        if found.contains(&Loss::Unknown) {
+            found = losses(self.nodes.target_disks(Instant::now()).await);
+        }
+        if found.contains(&Loss::Possible) {
+            Some(
+                "the target may have lost writes with its disks, and is not compared again yet"
+                    .into(),
+            )
+        } else if found.contains(&Loss::Unknown) {
+            Some(
+                "nodes of the target do not answer, and may have lost writes with their disks"
+                    .into(),
+            )
+        } else {
+            None
+        }
     }
 
     async fn create_bucket(&self, source: &Bucket) -> Outcome<Bucket> {

@@ -66,9 +66,14 @@ impl LossGuard {
                 self.accept(disks)?;
                 Ok(false)
             }
-            Loss::Possible => Ok(disks.is_settled && self.known().scanned != disks.of_owners()),
+            Loss::Possible => Ok(disks.is_settled && !self.has_scanned(disks)),
             _ => Ok(false),
         }
+    }
+
+    /// Whether a scan has compared the clusters with these disks.
+    pub(super) fn has_scanned(&self, disks: &Disks) -> bool {
+        self.known().scanned == disks.of_owners()
     }
 
     /// Call this after a comparison of the clusters that began with these disks. If nothing differs, nothing was lost.

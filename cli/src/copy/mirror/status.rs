@@ -338,7 +338,7 @@ impl Status {
         let mut failure = Failure::new(ExitCode::Damaged, message);
         if !values.is_empty() {
             failure = failure
-                .advise("kv repair ls, run against the source, says how to remove a lost value.");
+                .advise("kv repair ls, run against the source, says how to remove a lost value. For an old version, run kv repair key KEY there.");
         }
         if unnamed > 0 {
             let unnamed = units::plural(unnamed as u64, "key");

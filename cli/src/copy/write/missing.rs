@@ -160,9 +160,13 @@ impl KeyWrite<'_> {
         }
         let numbers = [value.expires_at_ms.unwrap_or(0), twins].map(u64::to_be_bytes).concat();
         let mut text = Vec::new();
-        for part in
-            [self.bucket.name().as_bytes(), self.key.as_bytes(), &value.stored, salt, &numbers]
-        {
+        for part in [
+            self.bucket.name().plain().as_bytes(),
+            self.key.as_bytes(),
+            &value.stored,
+            salt,
+            &numbers,
+        ] {
             text.extend_from_slice(&(part.len() as u64).to_be_bytes());
             text.extend_from_slice(part);
         }

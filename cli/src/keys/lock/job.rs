@@ -10,12 +10,16 @@
 use std::collections::BTreeSet;
 use std::ffi::OsString;
 use std::fs::File;
-use std::io;
+use std::io::{self, Read, Write};
+use std::os::fd::AsRawFd;
 use std::os::unix::process::{CommandExt, ExitStatusExt};
+use std::pin::pin;
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
 use rustix::process::{Pid, Signal, WaitOptions, getpid, setpgid, wait};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::UnixStream;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
@@ -89,11 +93,7 @@ impl Job {
             .env("KV_LOCK_TOKEN", token.to_string())
             .env_remove(CALLER_VARIABLE);
         die_with_parent(&mut command);
-        // The probe starts second, because a signal to the group does not reach a command that is still starting.
-        let starting = async {
-            let child = spawn_on_own_thread(command, caller.group).await?;
-            Ok((Pid::from_child(&child), start_probe(caller.group).await))
-        };
+        let starting = spawn_with_probe(command, caller.group, relay.caught());
         let spawned = tokio::select! {
             biased;
             spawned = starting => {
@@ -355,6 +355,49 @@ async fn kill_all(except: &BTreeSet<i32>, is_chosen: impl Fn(Pid) -> bool) -> Ve
         processes::signal(&[getpid()], Signal::KILL);
     }
     survivors
+}
+
+/// Starts the probe after the command has joined the group, but before its program runs.
+///
+/// An earlier probe could get a signal that the command misses, which would then be lost. A later one could miss a signal that the program
+/// handles, which would then arrive twice.
+async fn spawn_with_probe(
+    mut command: Command,
+    group: i32,
+    caught: Vec<Signal>,
+) -> io::Result<(Pid, Option<Child>)> {
+    let mut paused = pause_before_exec(&mut command, caught)?;
+    let mut spawning = pin!(spawn_on_own_thread(command, group));
+    tokio::select! {
+        // It could not be forked, or a signal has ended it.
+        child = &mut spawning => Ok((Pid::from_child(&child?), start_probe(group).await)),
+        Ok(_) = paused.read_u8() => {
+            let probe = start_probe(group).await;
+            // This fails only if the command has ended, which `spawning` reports.
+            let _ = paused.write_u8(0).await;
+            Ok((Pid::from_child(&spawning.await?), probe))
+        }
+    }
+}
+
+/// Makes the forked command send a byte to the returned stream, and wait for one. It first drops the handlers of the `caught` signals,
+/// which would swallow them.
+#[allow(unsafe_code)] // The closure makes only system calls that are safe between `fork` and `exec`, and does not allocate.
+fn pause_before_exec(command: &mut Command, caught: Vec<Signal>) -> io::Result<UnixStream> {
+    let (ours, mut theirs) = std::os::unix::net::UnixStream::pair()?;
+    let inherited = ours.as_raw_fd();
+    let pause = move || {
+        for signal in &caught {
+            unsafe { libc::signal(signal.as_raw(), libc::SIG_DFL) };
+        }
+        // The read must end if the guard does.
+        unsafe { libc::close(inherited) };
+        theirs.write_all(&[0])?;
+        theirs.read_exact(&mut [0])
+    };
+    unsafe { command.pre_exec(pause) };
+    ours.set_nonblocking(true)?;
+    UnixStream::from_std(ours)
 }
 
 /// Starting a command blocks until its program is loaded, which must not hold up the renewals.

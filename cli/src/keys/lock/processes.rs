@@ -5,7 +5,9 @@ use std::ffi::CStr;
 use std::time::Duration;
 
 use rustix::io::Errno;
-use rustix::process::{Pid, Signal, WaitId, WaitIdOptions, getpid, kill_process, waitid};
+use rustix::process::{
+    Pid, Signal, WaitId, WaitIdOptions, WaitIdStatus, getpid, kill_process, waitid,
+};
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep};
 
@@ -48,8 +50,12 @@ pub(super) fn check_visible() -> Outcome<()> {
 
 /// Includes those that have ended and are not collected yet.
 pub(super) fn has_children() -> bool {
-    let options = WaitIdOptions::EXITED | WaitIdOptions::NOHANG | WaitIdOptions::NOWAIT;
-    !matches!(waitid(WaitId::All, options), Err(Errno::CHILD))
+    !matches!(peek(WaitId::All), Err(Errno::CHILD))
+}
+
+/// Finds a child that has ended, without collecting it.
+fn peek(children: WaitId<'_>) -> Result<Option<WaitIdStatus>, Errno> {
+    waitid(children, WaitIdOptions::EXITED | WaitIdOptions::NOHANG | WaitIdOptions::NOWAIT)
 }
 
 /// Whether a scan finds anything. It does not if no more files can be opened.
@@ -78,20 +84,12 @@ pub(super) struct Membership {
     pub(super) session: i32,
 }
 
-/// `None` if the process has ended. The wrappers of `getpgid` and `getsid` cannot return 0.
-#[cfg(target_os = "linux")]
+/// `None` if the process is gone. Unlike `/proc`, this also answers for a process that `hidepid` hides. The safe wrappers cannot return 0.
+#[allow(unsafe_code)] // These calls take and return only integers.
 pub(super) fn membership(process: Pid) -> Option<Membership> {
-    let status = status_fields(&process.as_raw_pid().to_string())?;
-    // The state and the parent come first.
-    let mut ids = status.split_ascii_whitespace().skip(2);
-    Some(Membership { group: ids.next()?.parse().ok()?, session: ids.next()?.parse().ok()? })
-}
-
-#[cfg(not(target_os = "linux"))]
-pub(super) fn membership(process: Pid) -> Option<Membership> {
-    let group = rustix::process::getpgid(Some(process)).ok()?.as_raw_pid();
-    let session = rustix::process::getsid(Some(process)).ok()?.as_raw_pid();
-    Some(Membership { group, session })
+    let id = process.as_raw_pid();
+    let (group, session) = unsafe { (libc::getpgid(id), libc::getsid(id)) };
+    (group >= 0 && session >= 0).then_some(Membership { group, session })
 }
 
 /// Only Linux can tell.
@@ -141,7 +139,8 @@ fn tree(scanned: Vec<Process>, except: &BTreeSet<i32>) -> Vec<Process> {
         for id in listed_children(parent) {
             let is_new = !except.contains(&id.as_raw_pid()) && found.iter().all(|it| it.id != id);
             if is_new {
-                found.push(Process { id, parent: parent.as_raw_pid(), has_ended: false });
+                let has_ended = matches!(peek(WaitId::Pid(id)), Ok(Some(_)));
+                found.push(Process { id, parent: parent.as_raw_pid(), has_ended });
             }
         }
         found

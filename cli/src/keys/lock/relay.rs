@@ -46,6 +46,10 @@ impl Relay {
         Ok(Relay(streams))
     }
 
+    pub(super) fn caught(&self) -> Vec<Signal> {
+        self.0.iter().map(|(signal, _)| *signal).collect()
+    }
+
     /// Also returns `SIGCHLD` now and then, because the parent may have blocked it.
     pub(super) async fn next(&mut self) -> Signal {
         let arrival = poll_fn(|context| {

@@ -8,6 +8,8 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import dataclasses
+import heapq
+import time
 from collections import deque
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator
 from typing import TYPE_CHECKING, Any, Generic, Self, TypeVar
@@ -30,6 +32,9 @@ POLL_SILENCE_S = 10.0
 
 CHANGED_KEYS = 250_000
 """The most keys that wait to be read. If there are more, a scan finds them later."""
+
+OVERDUE_PAUSE_MS = 2_000
+"""The pause between reads of a value that has expired only by the client's clock."""
 
 DIGEST_PAGE_ITEMS = 10_000
 BATCH_KEYS = 128
@@ -119,6 +124,47 @@ class Watch(Generic[Data]):
         return decoded
 
 
+class Expiries:
+    """The keys whose values expire. An expiry is no write, so it causes no notice, and need not change the key's digest.
+
+    Such a key is read again at that time. The time is also mixed into its saved digest. That digest changes when one of several siblings
+    expires, and it differs from the listed one, so a resumed watch reads the key and learns the time again.
+    """
+
+    def __init__(self) -> None:
+        self._expires_at_ms: dict[bytes, int] = {}
+        self._read_at_ms: dict[bytes, int] = {}
+        self._heap: list[tuple[int, bytes]] = []
+        """The times of the reads, including outdated ones."""
+
+    def note(self, key: bytes, state: messages.KeyState) -> None:
+        """Takes a read of a key."""
+        times_ms = [it.version.expires_at_ms for it in state.versions if it.version.expires_at_ms is not None]
+        if not times_ms:
+            self._expires_at_ms.pop(key, None)
+            self._read_at_ms.pop(key, None)
+            return
+        at_ms, now_ms = min(times_ms), _now_ms()
+        self._expires_at_ms[key] = at_ms
+        self._read_at_ms[key] = at_ms if at_ms > now_ms else now_ms + OVERDUE_PAUSE_MS
+        heapq.heappush(self._heap, (self._read_at_ms[key], key))
+        if len(self._heap) > 2 * len(self._read_at_ms):
+            self._heap = sorted((read_at_ms, it) for it, read_at_ms in self._read_at_ms.items())
+
+    def mixed(self, key: bytes, digest: bytes) -> bytes:
+        """The digest as it is saved."""
+        return (int.from_bytes(digest) ^ self._expires_at_ms.get(key, 0)).to_bytes(len(digest))
+
+    def take_due(self) -> Iterator[bytes]:
+        """The keys that must be read now."""
+        now_ms = _now_ms()
+        while self._heap and self._heap[0][0] <= now_ms:
+            read_at_ms, key = heapq.heappop(self._heap)
+            if self._read_at_ms.get(key) == read_at_ms:
+                del self._read_at_ms[key]
+                yield key
+
+
 class Feed:
     """The background tasks of a watch. They do not refer to the :class:`Watch`, so dropping that ends them."""
 
@@ -127,6 +173,7 @@ class Feed:
         """The digest of each key's last read."""
         self.events: deque[tuple[WatchEvent, bytes, bool]] = deque()
         """Each with its digest, and whether it was read after catching up."""
+        self._expiries = Expiries()
         self._checked_silence: tuple[frozenset[bytes], Topology] | None = None
         self.delays: dict[bytes | str, errors.KvorumError] = {}
         """The last error of each key that cannot be read, of the polls and of the scan."""
@@ -231,6 +278,7 @@ class Feed:
                     self._queue(() if is_full else page.keys)
                     if page.has_more:
                         next_round = now()
+                self._queue(self._expiries.take_due())
                 with self._retrying("poll"):
                     failed = [failures[node] for node in members & failures.keys()]
                     # A node that is cut off still serves a deleted bucket or a revoked token.
@@ -282,12 +330,17 @@ class Feed:
                 page = await self._list(after)
                 after, is_last = page.next, page.next is None
                 missing.difference_update(item.key for item in page.items)
-                changed = [item.key for item in page.items if item.digest != self.digests.get(item.key, _ABSENT)]
+                changed = [item.key for item in page.items if not self._is_saved(item)]
                 changed += sorted(missing) if is_last else []
                 self._queue(changed)
                 if not self._has_scanned:
                     self._backlog.update(changed)
             self._has_scanned = True
+
+    def _is_saved(self, listed: messages.KeyDigest) -> bool:
+        if listed.digest is None:
+            return False
+        return self._expiries.mixed(listed.key, listed.digest) == self.digests.get(listed.key, _ABSENT)
 
     async def _list(self, after: bytes | None) -> messages.DigestPage:
         request = messages.ListDigests(self._bucket.name, self._prefix, after, DIGEST_PAGE_ITEMS, False, _options())
@@ -326,11 +379,13 @@ class Feed:
             self._failed.put_nowait(key)
 
     async def _finish(self, key: bytes, state: messages.KeyState) -> None:
-        if state.digest != self.digests.get(key, _ABSENT):
+        self._expiries.note(key, state)
+        digest = self._expiries.mixed(key, state.digest)
+        if digest != self.digests.get(key, _ABSENT):
             versions = tuple([await self._bucket._inlined(key, found.version, None) for found in state.versions])
             event = WatchEvent(key, versions, state.merged, state.context)
-            self.events.append((event, state.digest, self._is_caught_up))
-            _note(self.digests, key, state.digest)
+            self.events.append((event, digest, self._is_caught_up))
+            _note(self.digests, key, digest)
         self._reading.remove(key)
         self._backlog.discard(key)
         if key in self._pending:
@@ -360,6 +415,10 @@ class Feed:
             is_down = any(node.name == error.node and not node.up for node in self._core.topology.nodes.values())
             return not self._is_supported and not is_down
         return isinstance(error.refusal if isinstance(error, errors.ConnectError) else error, _PERMANENT)
+
+
+def _now_ms() -> int:
+    return time.time_ns() // 1_000_000
 
 
 def _options() -> messages.Options:

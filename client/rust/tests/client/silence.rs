@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 
 use crate::scripted::{Cluster, Node, Reaction};
 use kvorum_client::bucket::Bucket;
+use kvorum_client::{Client, Config, Endpoint};
 use kvorum_protocol::message::{ErrorClass, Request, RequestError};
 use tokio::task::JoinSet;
 
@@ -53,6 +54,18 @@ async fn one_request_without_an_answer_costs_the_others_nothing() {
     all_by(&order[0], &answered);
     assert_eq!(bucket.get("k").send().await.expect("an answer").node, order[0].id);
     assert_eq!(order[0].connections(), connections, "nobody gave it up");
+}
+
+#[tokio::test]
+async fn a_poll_of_the_catalog_does_not_wait_for_a_silent_node() {
+    let cluster = Cluster::start(3).await;
+    let seed = Endpoint::loopback(cluster.nodes[0].address.port());
+    let client = Client::connect(Config::new([seed]).deadline(LONG)).await.expect("connected");
+    cluster.nodes[1].mute(1_000);
+    for _ in 0..6 {
+        let polled = tokio::time::timeout(LONG / 4, client.local_buckets()).await;
+        polled.expect("it does not wait for its half of the deadline").expect("an answer");
+    }
 }
 
 #[tokio::test]

@@ -143,6 +143,8 @@ pub(super) async fn put_bucket_acl(
     let public = replacement(&call, input.access_control_policy)?;
     if public != call.gateway.catalog.read_configuration(&bucket).await?.public {
         call.gateway.catalog.configure(&bucket, |it| it.public = public).await?;
+    } else {
+        super::bucket::end_creation(&call, &input.bucket).await?;
     }
     Ok(dto::PutBucketAclOutput::default())
 }

@@ -1,7 +1,10 @@
 //! Creates, deletes and lists buckets, and sets their versioning.
+//!
+//! A bucket gets its ACL and tags only after it is created. Meanwhile `creating/NAME` in `s3_state` has them, so that a repeated request
+//! can tell an interrupted creation from a private bucket.
 
 use bytes::Bytes;
-use kvorum_protocol::{RequestError, Rights, Versioning, codec};
+use kvorum_protocol::{ErrorClass, RequestError, Rights, Versioning, codec};
 use s3s::dto::{self, BucketVersioningStatus, MFADelete};
 use s3s::{S3Result, s3_error};
 
@@ -38,17 +41,8 @@ pub(super) async fn create_bucket(
         None => Vec::new(),
     };
     tagging::check(&tag_set, limits::BUCKET_TAGS)?;
-    let mut is_new = false;
-    if call.is_granted(name, Need::Admin) {
-        let parsed = name.parse().map_err(|_| s3_error!(InvalidBucketName))?;
-        match catalog.create(&parsed).await {
-            Ok(()) => is_new = true,
-            Err(error) if error.refusal() == Some(&RequestError::BucketExists) => {
-                catalog.confirm_bucket(name).await?;
-            }
-            Err(error) => return Err(translate(error)),
-        }
-    }
+    let requested = Requested { public, tag_set };
+    let is_new = call.is_granted(name, Need::Admin) && create(&call, name, &requested).await?;
     // Some clients create their bucket before each upload, even without the right to.
     let bucket = match catalog.find(|known| known.buckets.get(name).cloned()).await? {
         Some(bucket) if call.is_granted(name, Need::See) => bucket,
@@ -60,8 +54,7 @@ pub(super) async fn create_bucket(
         }
         _ => return Err(call.denied()),
     };
-    let requested = Requested { public, tag_set };
-    if is_new || resumes_creation(&call, &bucket, &requested).await? {
+    if is_new {
         configure_new(&call, &bucket, &requested).await?;
     } else {
         let is_same = region == FIRST_REGION && is_as_requested(&call, &bucket, &requested).await?;
@@ -72,6 +65,55 @@ pub(super) async fn create_bucket(
         );
     }
     Ok(dto::CreateBucketOutput { location: Some(format!("/{name}")) })
+}
+
+fn creation_key(name: &str) -> String {
+    format!("creating/{name}")
+}
+
+/// Returns whether the bucket is new: this request has created it, or an equal one that was interrupted.
+async fn create(call: &Call, name: &str, requested: &Requested) -> S3Result<bool> {
+    let catalog = &call.gateway.catalog;
+    let parsed = name.parse().map_err(|_| s3_error!(InvalidBucketName))?;
+    if !requested.is_default() {
+        catalog.confirm_bucket(name).await?;
+        if let Some(bucket) = catalog.find(|known| known.buckets.get(name).cloned()).await? {
+            return is_interrupted(call, &bucket, requested).await;
+        }
+        let note = catalog.state.put(creation_key(name), requested.encoded()?);
+        note.ttl(limits::CREATION_AGE).send().await.map_err(translate)?;
+    }
+    match catalog.create(&parsed).await {
+        Ok(()) => Ok(true),
+        Err(error) if error.refusal() == Some(&RequestError::BucketExists) => {
+            if !requested.is_default() {
+                end_creation(call, name).await?;
+            }
+            catalog.confirm_bucket(name).await?;
+            Ok(false)
+        }
+        Err(error) => Err(translate(error)),
+    }
+}
+
+/// Whether an equal request has begun to create this bucket, and nobody has configured it or written to it since.
+async fn is_interrupted(call: &Call, bucket: &S3Bucket, requested: &Requested) -> S3Result<bool> {
+    let state = &call.gateway.catalog.state;
+    let note = state.get(creation_key(bucket.name.as_str())).send().await.map_err(translate)?;
+    let encoded = requested.encoded()?;
+    if !bucket.is_consensus() || !note.values.iter().any(|it| it.value == encoded) {
+        return Ok(false);
+    }
+    let configuration = state.stat(bucket.state_key()).send().await.map_err(translate)?;
+    Ok(configuration.values.is_empty() && Scan::new(&bucket.keys, "", true).next().await?.is_none())
+}
+
+/// Keeps a repeated `CreateBucket` from configuring the bucket.
+pub(super) async fn end_creation(call: &Call, name: &str) -> S3Result<()> {
+    match call.gateway.catalog.state.delete(creation_key(name)).send().await {
+        Err(error) if error.class() != ErrorClass::NotFound => Err(translate(error)),
+        _ => Ok(()),
+    }
 }
 
 /// The configuration that a `CreateBucket` asks for.
@@ -85,41 +127,23 @@ impl Requested {
         self.public == Rights::NONE && self.tag_set.is_empty()
     }
 
+    fn encoded(&self) -> S3Result<Bytes> {
+        let tagging = to_xml(&dto::Tagging { tag_set: self.tag_set.clone() })?;
+        Ok(codec::encode(&Stored { public: self.public, tagging, ..Stored::default() }))
+    }
+
     fn is_met_by(&self, existing: &Configuration) -> bool {
         existing.public == self.public && (self.tag_set.is_empty() || existing.tags == self.tag_set)
     }
-}
-
-/// Whether an existing bucket is as an interrupted `CreateBucket` leaves it: empty, and never configured.
-async fn resumes_creation(call: &Call, bucket: &S3Bucket, requested: &Requested) -> S3Result<bool> {
-    if requested.is_default() || !may_configure(call, bucket) {
-        return Ok(false);
-    }
-    let state = &call.gateway.catalog.state;
-    let record = state.stat(bucket.state_key()).send().await.map_err(translate)?;
-    Ok(record.values.is_empty() && Scan::new(&bucket.keys, "", true).next().await?.is_none())
-}
-
-fn may_configure(call: &Call, bucket: &S3Bucket) -> bool {
-    bucket.is_consensus() && call.is_granted(bucket.name.as_str(), Need::Admin)
 }
 
 /// Other requests can use a new bucket before it has its ACL and tags. One that has configured it meanwhile is not overruled.
 async fn configure_new(call: &Call, bucket: &S3Bucket, requested: &Requested) -> S3Result<()> {
     const ADVICE: &str = "Set them with PutBucketAcl and PutBucketTagging.";
     if requested.is_default() {
-        // The empty record marks the creation as complete. The bucket is usable without it, so a failure is not reported.
-        return match call.gateway.catalog.configure_if_absent(bucket, Bytes::new()).await {
-            Ok(existing) if !requested.is_met_by(&existing) => Err(s3_error!(
-                OperationAborted,
-                "The bucket was created, but a simultaneous request has made it public."
-            )),
-            _ => Ok(()),
-        };
+        return Ok(());
     }
-    let tagging = to_xml(&dto::Tagging { tag_set: requested.tag_set.clone() })?;
-    let stored = codec::encode(&Stored { public: requested.public, tagging, ..Stored::default() });
-    let configured = call.gateway.catalog.configure_if_absent(bucket, stored).await;
+    let configured = call.gateway.catalog.configure_if_absent(bucket, requested.encoded()?).await;
     let configuration = configured.map_err(|mut error| {
         let cause = error.message().unwrap_or_default().to_owned();
         error.set_message(format!(
@@ -127,6 +151,8 @@ async fn configure_new(call: &Call, bucket: &S3Bucket, requested: &Requested) ->
         ));
         error
     })?;
+    // The configuration exists now, so a record that stays until it expires has no effect on this bucket.
+    let _ = end_creation(call, bucket.name.as_str()).await;
     require!(
         requested.is_met_by(&configuration),
         OperationAborted,
@@ -138,7 +164,8 @@ async fn configure_new(call: &Call, bucket: &S3Bucket, requested: &Requested) ->
 /// Whether an existing bucket has the requested configuration.
 async fn is_as_requested(call: &Call, bucket: &S3Bucket, requested: &Requested) -> S3Result<bool> {
     let catalog = &call.gateway.catalog;
-    let existing = if may_configure(call, bucket) && requested.is_default() {
+    let may_configure = bucket.is_consensus() && call.is_granted(bucket.name.as_str(), Need::Admin);
+    let existing = if may_configure && requested.is_default() {
         // The request that has just created the bucket must not make it public after this one has reported it as private.
         catalog.configure_if_absent(bucket, Bytes::new()).await?
     } else {

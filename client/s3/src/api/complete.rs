@@ -118,7 +118,7 @@ async fn complete(
     (listed, numbers): (Vec<CompletedPart>, &[i32]),
     etag: &str,
 ) -> S3Result<Stored> {
-    let open = upload.open().await?;
+    let open = upload.open_for(call).await?;
     let parts = chosen_parts(upload, listed, numbers).await?;
     // The S3 part number of each native part.
     let mut s3_numbers = Vec::new();

@@ -155,7 +155,7 @@ pub(super) async fn upload_part_copy(
     input: dto::UploadPartCopyInput,
 ) -> S3Result<dto::UploadPartCopyOutput> {
     let upload = Upload::of(&call, &input.bucket, &input.key, &input.upload_id).await?;
-    let algorithm = upload.open().await?.algorithm;
+    let algorithm = upload.open_for(&call).await?.algorithm;
     let source = address(&input.copy_source)?;
     let range = input.copy_source_range.as_deref();
     let (_, content) = open(&call, source, range, algorithm.or(Some(Algorithm::Crc64Nvme))).await?;

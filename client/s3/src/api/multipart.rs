@@ -31,7 +31,7 @@ use crate::{limits, object};
 /// The end of the id of an upload whose records are in [`Catalog::wide_state`].
 const WIDE_SUFFIX: &str = "-5";
 
-/// The tag of an `open` record whose upload an S3 key has begun by its own grant. As in S3, the public may neither list nor abort that.
+/// The tag of an `open` record whose upload an S3 key has begun by its own grant. The public cannot use that upload.
 pub(super) const BEGUN_WITH_KEY: &str = ":signed";
 
 kvorum_protocol::wire_struct! {
@@ -159,9 +159,10 @@ impl Upload {
         })
     }
 
-    /// Like [`Upload::open`], for a call that lists or aborts the upload.
-    async fn open_to_manage(&self, call: &Call, key: &str) -> S3Result<Open> {
+    /// Like [`Upload::open`], if the caller may use this upload.
+    pub(super) async fn open_for(&self, call: &Call) -> S3Result<Open> {
         let open = self.open().await?;
+        let key = object::name(&self.key).expect("it is from a request's path");
         if open.record.about.tag(BEGUN_WITH_KEY).is_some()
             && !call.is_granted_to_key(self.bucket.name.as_str(), Need::Write(key))
         {
@@ -327,7 +328,7 @@ pub(super) async fn upload_part(
     input: dto::UploadPartInput,
 ) -> S3Result<dto::UploadPartOutput> {
     let upload = Upload::of(&call, &input.bucket, &input.key, &input.upload_id).await?;
-    let algorithm = upload.open().await?.algorithm;
+    let algorithm = upload.open_for(&call).await?.algorithm;
     let content = Content::of_body(&call, input.body, input.content_length, algorithm)?;
     let part = upload.store_part(input.part_number, content).await?;
     let is_wanted = algorithm.is_some()
@@ -348,7 +349,7 @@ pub(super) async fn list_parts(
 ) -> S3Result<dto::ListPartsOutput> {
     call.gateway.catalog.confirm_bucket(&input.bucket).await?;
     let upload = Upload::of(&call, &input.bucket, &input.key, &input.upload_id).await?;
-    let open = upload.open_to_manage(&call, &input.key).await?;
+    let open = upload.open_for(&call).await?;
     let most = page_size(input.max_parts)?;
     let after = input.part_number_marker.unwrap_or(0).clamp(0, limits::PARTS);
     let mut scan = upload.scan_parts().after(&upload.part_key(after), most)?;
@@ -399,7 +400,7 @@ pub(super) async fn abort_multipart_upload(
     input: dto::AbortMultipartUploadInput,
 ) -> S3Result<dto::AbortMultipartUploadOutput> {
     let upload = Upload::of(&call, &input.bucket, &input.key, &input.upload_id).await?;
-    upload.open_to_manage(&call, &input.key).await?;
+    upload.open_for(&call).await?;
     let was_open = upload.abort().await?;
     if !was_open {
         return Err(no_such_upload());

@@ -3,7 +3,7 @@
 use bytes::{Bytes, BytesMut};
 use kvorum_client::Bucket;
 use kvorum_protocol::message::GetValue;
-use kvorum_protocol::{About, Actor, Context, Dot, Key, Part, Versioning};
+use kvorum_protocol::{About, Actor, Context, Dot, ErrorClass, Key, Part, Versioning};
 use s3s::dto;
 use s3s::{S3ErrorCode, S3Result, s3_error};
 
@@ -188,12 +188,17 @@ impl Target {
             if !self.bucket.is_consensus() {
                 // The new value must count as the newest even beside a sibling from a fast clock.
                 let stat = self.bucket.keys.stat(self.key.to_bytes()).strict_majority();
-                let read = stat.send().await.map_err(translate)?;
-                self.check_original(&read.values)?;
-                let newest_ms = read.values.iter().filter_map(|it| it.about.written_ms).max();
+                let (values, context) = match stat.send().await {
+                    Ok(read) => (read.answer.values, read.answer.context),
+                    // A put is the way to replace a corrupt record.
+                    Err(error) if error.class() == ErrorClass::Damaged => (Vec::new(), None),
+                    Err(error) => return Err(translate(error)),
+                };
+                self.check_original(&values)?;
+                let newest_ms = values.iter().filter_map(|it| it.about.written_ms).max();
                 about.written_ms =
                     Some(gateway.now_ms().max(newest_ms.unwrap_or(0).saturating_add(1)));
-                put = put.strict().context(read.answer.context.unwrap_or(Context::EMPTY));
+                put = put.strict().context(context.unwrap_or(Context::EMPTY));
             } else if is_create {
                 put = put.if_absent();
             } else if let Some(revision) = self.check().await? {

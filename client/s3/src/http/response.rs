@@ -11,9 +11,9 @@ use hyper::{HeaderMap, StatusCode};
 use s3s::{Body, HttpResponse, S3Error, S3Result};
 use tokio::time::{Interval, MissedTickBehavior, interval};
 
+use super::order::in_amazons_order;
 use super::{Arrival, Progress};
 use crate::memory::{attach, too_busy};
-use crate::object::OWNER;
 use crate::xml::is_forbidden;
 use crate::{Gateway, limits};
 
@@ -43,7 +43,7 @@ pub(super) fn complete(
         if let Some(xml) = interleaved(&response, &progress.listed_markers) {
             *response.body_mut() = xml.into();
         }
-        if let Some(xml) = with_owner_first(&response, progress.call.as_deref()) {
+        if let Some(xml) = reordered(&response, progress.call.as_deref()) {
             *response.body_mut() = xml.into();
         }
         code = correct_xml(&mut response, progress, &arrival.id, &gateway.options.region);
@@ -89,23 +89,14 @@ fn interleaved(response: &HttpResponse, listed_markers: &[bool]) -> Option<Strin
     Some(xml + tail)
 }
 
-/// A document with its owners in Amazon's order, which JetS3t needs. `s3s` writes elements in alphabetical order.
-fn with_owner_first(response: &HttpResponse, call: Option<&str>) -> Option<String> {
-    let following = match call? {
-        "GetBucketAcl" | "GetObjectAcl" => Some("<AccessControlList>"),
-        "ListBuckets" => Some("<Buckets>"),
-        call if call.starts_with("List") => None,
-        _ => return None,
-    };
-    let bytes = response.body().bytes()?;
-    let name = format!("<DisplayName>{OWNER}</DisplayName>");
-    let id = format!("<ID>{OWNER}</ID>");
-    let xml = str::from_utf8(&bytes).ok().filter(|xml| xml.contains(&id))?;
-    let xml = xml.replace(&format!("{name}{id}"), &format!("{id}{name}"));
-    let Some(following) = following else { return Some(xml) };
-    let (head, owner, tail) = split_at_elements(&xml, "Owner")?;
-    let (start, middle) = head.split_at(head.find(following)?);
-    Some([start, owner, middle, tail].concat())
+/// The answers that JetS3t and ZS3 read in sequence.
+fn reordered(response: &HttpResponse, call: Option<&str>) -> Option<String> {
+    let call = call.filter(|_| response.status().is_success())?;
+    let others = ["GetBucketAcl", "GetObjectAcl", "GetBucketLifecycleConfiguration"];
+    if !call.starts_with("List") && !others.contains(&call) {
+        return None;
+    }
+    in_amazons_order(str::from_utf8(&response.body().bytes()?).ok()?)
 }
 
 /// What precedes a run of elements with this name, the run, and what follows it.

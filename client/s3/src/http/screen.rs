@@ -400,7 +400,8 @@ fn check_position(call: &str, query: &Query<'_>) -> S3Result<()> {
         ),
         "ListObjectsV2" => (&["marker", "key-marker"], "Use start-after or continuation-token."),
         "ListObjectVersions" | "ListMultipartUploads" => {
-            (&["marker", "start-after", "continuation-token"], "Use key-marker.")
+            // s3cmd sends `KeyMarker`, and would get the first page for ever.
+            (&["marker", "start-after", "continuation-token", "KeyMarker"], "Use key-marker.")
         }
         _ => return Ok(()),
     };
