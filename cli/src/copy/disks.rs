@@ -215,16 +215,6 @@ impl Disks {
         if may_hide_loss { Loss::Possible } else { self.loss_among(&known, copies) }
     }
 
-    /// Like [`Disks::loss_since`], but it counts only the disks that were seen `earlier`. So nodes that join meanwhile are no loss.
-    pub(super) fn loss_of_disks(&self, earlier: &Disks, copies: Copies) -> Loss {
-        if earlier.is_unreachable {
-            return Loss::Impossible;
-        }
-        let same_layout =
-            OwnerDisks { layout_version: Some(self.layout_version), ids: earlier.ids.clone() };
-        self.loss_since(&same_layout, copies)
-    }
-
     /// The owners that are new or have a new disk. The nodes that they replaced do not add to them, because no quorum had both.
     fn owners_with_other_disks(&self, known: &DiskIds) -> Vec<&String> {
         let mut owners = Vec::new();

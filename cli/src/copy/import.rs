@@ -221,7 +221,7 @@ pub(crate) async fn run(options: &ImportArguments, output: Output) -> Outcome<Ex
     }
     // Cluster time decides which values have expired.
     client.confirm_time().await;
-    let nodes = TargetNodes::read(&client).await;
+    let nodes = TargetNodes::follow(&client).await;
     nodes.warn_of_late_writes(output);
     let target = |bucket: &Bucket| {
         let target = options.target(&client, bucket, keys.source.is_table());
@@ -236,7 +236,7 @@ pub(crate) async fn run(options: &ImportArguments, output: Output) -> Outcome<Ex
         let prefix = quoted(options.prefix());
         tally.warn(&format!("no key begins with {prefix}, so nothing was imported"), output);
     }
-    if tally.written > 0 && tally.failures.is_empty() {
+    if !tally.is_empty() && tally.failures.is_empty() {
         nodes.check_no_loss(&buckets, output).await?;
     }
     tally.told(wrong, &name, progress, output)

@@ -1,15 +1,18 @@
-//! What the target's nodes report before and after a restore or an import.
+//! Follows what the target's nodes report during a restore or an import.
 
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use kvorum_client::Client;
 use kvorum_protocol::message::{Bucket, StatusDone};
 use kvorum_ring::NodeId;
+use tokio::sync::Mutex;
+use tokio::task::JoinSet;
 use tokio::time::sleep;
 
 use crate::connect::reports::{nodes_with_unseen_writes, statuses};
 use crate::copy::STATUS_PATIENCE;
-use crate::copy::disks::{Copies, Disks, Loss};
+use crate::copy::disks::{Copies, Disks, LayoutHistory, Loss, OwnerDisks};
 use crate::terminal::exit_code::ExitCode;
 use crate::terminal::failure::{Failure, Outcome};
 use crate::terminal::output::Output;
@@ -19,38 +22,91 @@ const SILENCE_PATIENCE: Duration = Duration::from_secs(20);
 
 const ASK_EVERY: Duration = Duration::from_millis(500);
 
-/// The nodes' statuses before the first write.
+/// A node that joins must be seen with its first disk.
+const FOLLOW_EVERY: Duration = Duration::from_secs(2);
+
 pub(super) struct TargetNodes {
+    readings: Arc<Readings>,
+    first_disks: OwnerDisks,
+    /// Dropping it ends the task.
+    _following: JoinSet<()>,
+}
+
+struct Readings {
     client: Client,
-    statuses: Vec<(NodeId, Option<StatusDone>)>,
-    disks: Disks,
+    /// The nodes' statuses before the first write.
+    first: Vec<(NodeId, Option<StatusDone>)>,
+    first_at: Instant,
+    history: Mutex<LayoutHistory>,
+}
+
+impl Readings {
+    /// The disks now. A node that has kept running keeps its first id, although replacing a corrupt record gives it another.
+    async fn disks(&self) -> Disks {
+        let elapsed_ms = self.first_at.elapsed().as_millis() as u64;
+        let mut current = statuses(&self.client, STATUS_PATIENCE).await;
+        for (node, status) in &mut current {
+            let first = self.first.iter().find(|(other, _)| other == node);
+            if let (Some(status), Some((_, Some(first)))) = (status, first)
+                && status.node.uptime_ms >= elapsed_ms
+            {
+                status.node.store = first.node.store;
+            }
+        }
+        let mut disks = Disks::of(&self.client, &current);
+        self.history.lock().await.complete(&mut disks);
+        disks
+    }
+
+    async fn follow(self: Arc<Self>) {
+        loop {
+            sleep(FOLLOW_EVERY).await;
+            if self.client.refresh_topology().await.is_ok() {
+                self.disks().await;
+            }
+        }
+    }
 }
 
 impl TargetNodes {
-    pub(super) async fn read(client: &Client) -> TargetNodes {
-        let statuses = statuses(client, STATUS_PATIENCE).await;
-        let disks = Disks::of(client, &statuses);
-        TargetNodes { client: client.clone(), statuses, disks }
+    /// Call this before the first write.
+    pub(super) async fn follow(client: &Client) -> TargetNodes {
+        let first = statuses(client, STATUS_PATIENCE).await;
+        let mut disks = Disks::of(client, &first);
+        let mut history = LayoutHistory::default();
+        history.complete(&mut disks);
+        let has_answer = first.iter().any(|(_, status)| status.is_some());
+        let readings = Arc::new(Readings {
+            client: client.clone(),
+            first,
+            first_at: Instant::now(),
+            history: Mutex::new(history),
+        });
+        TargetNodes {
+            first_disks: if has_answer { disks.of_owners() } else { OwnerDisks::default() },
+            _following: JoinSet::from_iter([readings.clone().follow()]),
+            readings,
+        }
     }
 
     /// A restore or an import compares its values only with those that it can read.
     pub(super) fn warn_of_late_writes(&self, output: Output) {
-        for node in nodes_with_unseen_writes(&self.client, &self.statuses) {
+        for node in nodes_with_unseen_writes(&self.readings.client, &self.readings.first) {
             output.warn(&format!(
                 "{node}. Writes and deletes that it has not passed on are not taken into account, so repeat this command when kv status is healthy."
             ));
         }
     }
 
-    /// Fails if enough disks have been replaced since to lose writes to these buckets.
+    /// Fails if enough disks have been replaced since the start to lose writes to these buckets.
     pub(super) async fn check_no_loss(&self, buckets: &[Bucket], output: Output) -> Outcome<()> {
         let began = Instant::now();
         loop {
-            let now = TargetNodes::read(&self.client).await.disks;
-            let copies = buckets.iter().map(|it| Copies::of(&self.client, &it.settings));
-            let losses = Vec::from_iter(copies.map(|it| now.loss_of_disks(&self.disks, it)));
+            let disks = self.readings.disks().await;
+            let copies = buckets.iter().map(|it| Copies::of(&self.readings.client, &it.settings));
+            let losses = Vec::from_iter(copies.map(|it| disks.loss_since(&self.first_disks, it)));
             if losses.contains(&Loss::Possible) {
-                let message = "enough of the cluster's disks were replaced meanwhile to lose keys that had been written";
+                let message = "enough of the cluster's disks or nodes were replaced meanwhile to lose keys that had been written";
                 return Err(Failure::new(ExitCode::Unknown, message)
                     .advise("Wait until kv status is healthy, and run this again."));
             }

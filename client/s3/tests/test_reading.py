@@ -117,6 +117,15 @@ def test_of_a_public_and_a_private_creation_of_one_bucket_only_one_succeeds(site
             gateways[0].delete_bucket(Bucket=name)
 
 
+def test_equal_creations_of_one_bucket_all_succeed(site):
+    s3 = client(site.gateway("--public-acls")["endpoint"], site.key)
+    with ThreadPoolExecutor(3) as pool:
+        for name in (f"equal{number}" for number in range(10)):
+            calls = [pool.submit(code, s3.create_bucket, Bucket=name, ACL="public-read") for _ in range(3)]
+            assert [call.result() for call in calls] == [None] * 3
+            s3.delete_bucket(Bucket=name)
+
+
 def test_only_an_interrupted_creation_of_a_bucket_is_resumed(site):
     s3 = client(site.gateway("--public-acls")["endpoint"], site.key)
     s3.create_bucket(Bucket="model", ACL="public-read")
@@ -129,7 +138,10 @@ def test_only_an_interrupted_creation_of_a_bucket_is_resumed(site):
     site.kv("put", "secret", "x", "-b", "used")
     s3.put_bucket_acl(Bucket="closed", ACL="private")
     site.kv("bucket", "create", "private", "--rule", "consensus")
-    for name in "interrupted", "used", "closed", "private":
+    # Here it has died before the creation, and another request has taken the name.
+    site.kv("put", "creating/taken", "-b", "s3_state", stdin=requested)
+    s3.create_bucket(Bucket="taken")
+    for name in "interrupted", "used", "closed", "private", "taken":
         is_resumed = name == "interrupted"
         expected = None if is_resumed else "BucketAlreadyOwnedByYou"
         assert code(s3.create_bucket, Bucket=name, ACL="public-read") == expected

@@ -76,7 +76,7 @@ pub(super) struct CheckedCredentials {
     builder: AmazonS3Builder,
     /// The source reads this file again for each renewal. It does not say when one is due, so the file is checked before every request.
     token_file: Option<TokenFile>,
-    state: Mutex<State>,
+    state: Arc<Mutex<State>>,
 }
 
 #[derive(Debug)]
@@ -99,7 +99,7 @@ impl CheckedCredentials {
         builder: AmazonS3Builder,
         token_file: Option<TokenFile>,
     ) -> Result<CheckedCredentials, Error> {
-        let state = Mutex::new(State::new(&builder)?);
+        let state = Arc::new(Mutex::new(State::new(&builder)?));
         Ok(CheckedCredentials { builder, token_file, state })
     }
 
@@ -118,14 +118,21 @@ impl CheckedCredentials {
         true
     }
 
+    /// Asks the source. If the caller stops waiting, a late answer still serves the next requests.
     async fn fetch(&self) -> Result<Arc<AwsCredential>, Error> {
         let source = Arc::clone(&self.state().source);
-        let fetched = source.get_credential().await.map_err(of_source)?;
-        Ok(Arc::new(AwsCredential {
-            key_id: word(&fetched.key_id)?,
-            secret_key: word(&fetched.secret_key)?,
-            token: fetched.token.as_deref().map(word).transpose()?,
-        }))
+        let state = Arc::clone(&self.state);
+        let fetching = tokio::spawn(async move {
+            let fetched = source.get_credential().await.map_err(of_source)?;
+            let credentials = Arc::new(AwsCredential {
+                key_id: word(&fetched.key_id)?,
+                secret_key: word(&fetched.secret_key)?,
+                token: fetched.token.as_deref().map(word).transpose()?,
+            });
+            state.lock().expect("it is not poisoned").last = Some(Arc::clone(&credentials));
+            Ok(credentials)
+        });
+        fetching.await.map_err(of_source)?
     }
 
     fn last_during_pause(&self) -> Option<Arc<AwsCredential>> {
@@ -147,18 +154,14 @@ impl CredentialProvider for CheckedCredentials {
             file.check().map_err(of_source)?;
         }
         let last = self.state().last.clone();
-        let credentials = match last {
-            None => self.fetch().await?,
-            Some(last) => match timeout(RENEWAL_PATIENCE, self.fetch()).await {
-                Ok(Ok(renewed)) => renewed,
-                Ok(Err(_)) | Err(_) => {
-                    self.state().renewal_failed_at = Some(Instant::now());
-                    return Ok(last);
-                }
-            },
-        };
-        self.state().last = Some(Arc::clone(&credentials));
-        Ok(credentials)
+        let Some(last) = last else { return self.fetch().await };
+        match timeout(RENEWAL_PATIENCE, self.fetch()).await {
+            Ok(Ok(renewed)) => Ok(renewed),
+            Ok(Err(_)) | Err(_) => {
+                self.state().renewal_failed_at = Some(Instant::now());
+                Ok(last)
+            }
+        }
     }
 }
 

@@ -118,7 +118,7 @@ pub(crate) async fn run(options: &RestoreArguments, output: Output) -> Outcome<E
         ));
     }
     warn_of_losses(&repository, backup, output).await;
-    let nodes = TargetNodes::read(&restore.client).await;
+    let nodes = TargetNodes::follow(&restore.client).await;
     if options.existing.is_some() || options.delete {
         nodes.warn_of_late_writes(output);
     }

@@ -324,7 +324,7 @@ impl Mirror<'_> {
             Vec::from_iter(self.tasks.borrow().values().map(|it| it.bucket.unscanned_loss(&disks)))
         };
         let mut found = losses(self.nodes.target_disks_quickly(Instant::now()).await);
-        if found.contains(&Loss::Unknown) {
+        if found.contains(&Loss::Unknown) && self.nodes.has_target_node_fallen_silent().await {
             found = losses(self.nodes.target_disks(Instant::now()).await);
         }
         if found.contains(&Loss::Possible) {
@@ -332,9 +332,10 @@ impl Mirror<'_> {
                 "the target may have lost writes with its disks, and is not compared again yet"
                     .into(),
             )
-        } else if found.contains(&Loss::Unknown) {
+        } else if found.contains(&Loss::Unknown) && self.nodes.has_target_node_fallen_silent().await
+        {
             Some(
-                "nodes of the target do not answer, and may have lost writes with their disks"
+                "nodes of the target have stopped answering, and may have lost writes with their disks"
                     .into(),
             )
         } else {

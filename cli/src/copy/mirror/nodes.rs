@@ -1,6 +1,6 @@
 //! What the nodes of both clusters report about their disks and lost values. The tasks of all buckets share each reading.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
@@ -37,6 +37,8 @@ pub(super) struct Nodes {
     lost: Reading<Outcome<LostKeys>>,
     /// The source's nodes that did not answer the last [`Nodes::source_obstacle`].
     absent: AtomicUsize,
+    /// The target's nodes that have answered in this run, each with whether it did so last time.
+    target_answers: Mutex<BTreeMap<NodeId, bool>>,
 }
 
 /// Why the mirror waits for a cluster's nodes.
@@ -92,10 +94,6 @@ async fn shared<T: Clone>(saved: &Reading<T>, since: Instant, read: impl Future<
             result
         }
     }
-}
-
-async fn read_disks(client: &Client, patience: Duration) -> Disks {
-    Disks::of(client, &statuses(client, patience).await)
 }
 
 /// Why a read of a cluster could miss a write: a node has undelivered hints, or is or has just been cut off.
@@ -174,6 +172,7 @@ impl Nodes {
             history: Mutex::default(),
             lost: Mutex::default(),
             absent: AtomicUsize::new(0),
+            target_answers: Mutex::default(),
         }
     }
 
@@ -242,12 +241,29 @@ impl Nodes {
     }
 
     pub(super) async fn target_disks(&self, since: Instant) -> Disks {
-        shared(&self.target_disks, since, read_disks(&self.target, PATIENCE)).await
+        shared(&self.target_disks, since, self.read_target(PATIENCE)).await
     }
 
     /// Like [`Nodes::target_disks`], but a slow node counts as silent.
     pub(super) async fn target_disks_quickly(&self, since: Instant) -> Disks {
-        shared(&self.target_disks_quickly, since, read_disks(&self.target, SHORT_PATIENCE)).await
+        shared(&self.target_disks_quickly, since, self.read_target(SHORT_PATIENCE)).await
+    }
+
+    async fn read_target(&self, patience: Duration) -> Disks {
+        let statuses = statuses(&self.target, patience).await;
+        let mut answers = self.target_answers.lock().await;
+        answers.retain(|known, _| statuses.iter().any(|(node, _)| node == known));
+        for (node, status) in &statuses {
+            if status.is_some() || answers.contains_key(node) {
+                answers.insert(*node, status.is_some());
+            }
+        }
+        Disks::of(&self.target, &statuses)
+    }
+
+    /// Whether a node of the target has stopped answering. One that has never answered may just be out of this machine's reach.
+    pub(super) async fn has_target_node_fallen_silent(&self) -> bool {
+        self.target_answers.lock().await.values().any(|has_answered| !has_answered)
     }
 
     pub(super) async fn lost_in_target(&self, since: Instant) -> Outcome<LostKeys> {

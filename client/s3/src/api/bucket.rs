@@ -71,14 +71,13 @@ fn creation_key(name: &str) -> String {
     format!("creating/{name}")
 }
 
-/// Returns whether the bucket is new: this request has created it, or an equal one that was interrupted.
+/// Returns whether the bucket is new: this request has created it, or an equal one that has not finished.
 async fn create(call: &Call, name: &str, requested: &Requested) -> S3Result<bool> {
     let catalog = &call.gateway.catalog;
     let parsed = name.parse().map_err(|_| s3_error!(InvalidBucketName))?;
     if !requested.is_default() {
-        catalog.confirm_bucket(name).await?;
-        if let Some(bucket) = catalog.find(|known| known.buckets.get(name).cloned()).await? {
-            return is_interrupted(call, &bucket, requested).await;
+        if let Some(bucket) = existing(call, name).await? {
+            return is_unfinished(call, &bucket, requested).await;
         }
         let note = catalog.state.put(creation_key(name), requested.encoded()?);
         note.ttl(limits::CREATION_AGE).send().await.map_err(translate)?;
@@ -86,18 +85,25 @@ async fn create(call: &Call, name: &str, requested: &Requested) -> S3Result<bool
     match catalog.create(&parsed).await {
         Ok(()) => Ok(true),
         Err(error) if error.refusal() == Some(&RequestError::BucketExists) => {
-            if !requested.is_default() {
-                end_creation(call, name).await?;
+            match existing(call, name).await? {
+                Some(bucket) if !requested.is_default() => {
+                    is_unfinished(call, &bucket, requested).await
+                }
+                _ => Ok(false),
             }
-            catalog.confirm_bucket(name).await?;
-            Ok(false)
         }
         Err(error) => Err(translate(error)),
     }
 }
 
+async fn existing(call: &Call, name: &str) -> S3Result<Option<S3Bucket>> {
+    let catalog = &call.gateway.catalog;
+    catalog.confirm_bucket(name).await?;
+    catalog.find(|known| known.buckets.get(name).cloned()).await
+}
+
 /// Whether an equal request has begun to create this bucket, and nobody has configured it or written to it since.
-async fn is_interrupted(call: &Call, bucket: &S3Bucket, requested: &Requested) -> S3Result<bool> {
+async fn is_unfinished(call: &Call, bucket: &S3Bucket, requested: &Requested) -> S3Result<bool> {
     let state = &call.gateway.catalog.state;
     let note = state.get(creation_key(bucket.name.as_str())).send().await.map_err(translate)?;
     let encoded = requested.encoded()?;
@@ -141,7 +147,14 @@ impl Requested {
 async fn configure_new(call: &Call, bucket: &S3Bucket, requested: &Requested) -> S3Result<()> {
     const ADVICE: &str = "Set them with PutBucketAcl and PutBucketTagging.";
     if requested.is_default() {
-        return Ok(());
+        // The empty record keeps another request from finishing this bucket as its own. The bucket is usable without it.
+        return match call.gateway.catalog.configure_if_absent(bucket, Bytes::new()).await {
+            Ok(existing) if !requested.is_met_by(&existing) => Err(s3_error!(
+                OperationAborted,
+                "The bucket was created, but a simultaneous request has made it public."
+            )),
+            _ => Ok(()),
+        };
     }
     let configured = call.gateway.catalog.configure_if_absent(bucket, requested.encoded()?).await;
     let configuration = configured.map_err(|mut error| {
