@@ -21,7 +21,6 @@ import contextlib
 import dataclasses
 import itertools
 import os
-import time
 from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence, Sized
 from types import TracebackType
 from typing import Any, Generic, Literal, TypedDict, TypeVar, Unpack, cast, overload
@@ -47,10 +46,6 @@ BATCH_ITEMS = 1024
 OPERATION_ITEMS = 1024
 
 T = TypeVar("T")
-
-
-def _now_ms() -> int:
-    return time.time_ns() // 1_000_000
 
 
 def check_key(key: Any, text: bool = False) -> bytes:
@@ -323,7 +318,7 @@ class Client:
         grants = list(grants)
         scope = messages.TokenScope(tuple(grant for grant in grants if isinstance(grant, messages.PrefixGrant)))
         whole = tuple(grant for grant in grants if not isinstance(grant, messages.PrefixGrant))
-        terms = messages.TokenTerms(name, digest, whole, _now_ms(), expires_at_ms, in_flight, rate)
+        terms = messages.TokenTerms(name, digest, whole, messages.now_ms(), expires_at_ms, in_flight, rate)
         made = await self._core.call(messages.CreateToken(number, terms, scope), messages.Tokens)
         return f"kvorum_{number:016x}_{secret.hex()}", made.tokens[0]
 
@@ -336,7 +331,7 @@ class Client:
 
         :raises NoSuchToken: when there is none.
         """
-        request = messages.RevokeToken(number, _now_ms())
+        request = messages.RevokeToken(number, messages.now_ms())
         first = self._core.operation(request, None)
         revoked = await first.run(messages.Tokens)
 

@@ -96,6 +96,11 @@ class Options:
     retry: bool = False
 
 
+def now_ms() -> int:
+    """The time by this machine's clock, in milliseconds since 1970."""
+    return time.time_ns() // 1_000_000
+
+
 def draw_operation() -> bytes:
     """A new operation id: 9 random bytes, then the current time."""
     return operation_at(os.urandom(9), time.time_ns() // 1_000)

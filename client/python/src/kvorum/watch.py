@@ -9,7 +9,6 @@ import asyncio
 import contextlib
 import dataclasses
 import heapq
-import time
 from collections import deque
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator
 from typing import TYPE_CHECKING, Any, Generic, Self, TypeVar
@@ -144,7 +143,7 @@ class Expiries:
             self._expires_at_ms.pop(key, None)
             self._read_at_ms.pop(key, None)
             return
-        at_ms, now_ms = min(times_ms), _now_ms()
+        at_ms, now_ms = min(times_ms), messages.now_ms()
         self._expires_at_ms[key] = at_ms
         self._read_at_ms[key] = at_ms if at_ms > now_ms else now_ms + OVERDUE_PAUSE_MS
         heapq.heappush(self._heap, (self._read_at_ms[key], key))
@@ -157,7 +156,7 @@ class Expiries:
 
     def take_due(self) -> Iterator[bytes]:
         """The keys that must be read now."""
-        now_ms = _now_ms()
+        now_ms = messages.now_ms()
         while self._heap and self._heap[0][0] <= now_ms:
             read_at_ms, key = heapq.heappop(self._heap)
             if self._read_at_ms.get(key) == read_at_ms:
@@ -415,10 +414,6 @@ class Feed:
             is_down = any(node.name == error.node and not node.up for node in self._core.topology.nodes.values())
             return not self._is_supported and not is_down
         return isinstance(error.refusal if isinstance(error, errors.ConnectError) else error, _PERMANENT)
-
-
-def _now_ms() -> int:
-    return time.time_ns() // 1_000_000
 
 
 def _options() -> messages.Options:
