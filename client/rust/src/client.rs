@@ -768,7 +768,8 @@ impl Topology {
 
     /// Where a key of a bucket is stored; `None` when the bucket is unknown.
     pub fn place_of(&self, bucket: &BucketName, key: &Key) -> Option<Place> {
-        let class = self.buckets.get(&bucket.plain())?.class;
+        let bucket = bucket.plain();
+        let class = self.buckets.get(&bucket)?.class;
         let hash = KeyHash::of(bucket.as_bytes(), key.as_bytes());
         let preference = self.layout.preference_of(class, hash)?;
         Some(Place {
