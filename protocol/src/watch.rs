@@ -6,11 +6,13 @@
 //!   so only a later notice leads to a read that finds the write. For the same reason, a notice during a key's read queues the key again.
 //! - **Scans.** After a *gap*, when notices may be missing, the client compares a listing of digests with the digests of its own reads.
 //!   A node's first answer is a gap, and a gap during a scan schedules another scan. So the last scan began after all positions were taken.
+//!
+//! A scan needs a quorum of every partition. While it waits for that, a [`PartialScan`] finds the changed keys of the other partitions.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Bound;
 
-use kvorum_ring::NodeId;
+use kvorum_ring::{NodeId, PartitionId};
 
 use crate::Key;
 use crate::message::{DigestPage, RecentPage, RecentPosition};
@@ -217,8 +219,18 @@ impl Delivered {
 
     /// Queues the keys in a page's range that differ from what was delivered, or are missing.
     pub fn compare(&mut self, page: DigestPage, queue: &mut ChangeQueue) {
+        for key in self.differing(self.after.as_ref(), &page) {
+            queue.push(key, queue.scan_ms.unwrap_or(0));
+        }
+        self.after = page.next;
+        if self.after.is_none() {
+            queue.end_scan();
+        }
+    }
+
+    fn differing<'a>(&'a self, after: Option<&Key>, page: &'a DigestPage) -> Vec<&'a Key> {
         let range = (
-            self.after.as_ref().map_or(Bound::Unbounded, Bound::Excluded),
+            after.map_or(Bound::Unbounded, Bound::Excluded),
             page.next.as_ref().map_or(Bound::Unbounded, Bound::Included),
         );
         let is_missing = |key: &&Key| page.items.binary_search_by(|it| it.key.cmp(key)).is_err();
@@ -227,13 +239,7 @@ impl Delivered {
             .items
             .iter()
             .filter(|it| it.digest.is_none() || it.digest.as_ref() != self.digests.get(&it.key));
-        for key in changed.map(|it| &it.key).chain(missing) {
-            queue.push(key, queue.scan_ms.unwrap_or(0));
-        }
-        self.after = page.next;
-        if self.after.is_none() {
-            queue.end_scan();
-        }
+        changed.map(|it| &it.key).chain(missing).collect()
     }
 
     /// Records the digest of a read. Returns whether it differs from the one delivered before.
@@ -243,5 +249,69 @@ impl Delivered {
             _ => self.digests.insert(key.clone(), digest),
         };
         before.unwrap_or(0) != digest
+    }
+}
+
+/// The shortest pause between two partial scans.
+const PARTIAL_PAUSE_MS: u64 = 5_000;
+
+/// A pause lasts at least this many times as long as the partial scan before it.
+const PARTIAL_PAUSE_FACTOR: u64 = 10;
+
+/// Compares the partitions that have a quorum, while the scan waits for the others. It only queues keys, and never ends the scan.
+///
+/// It is repeated while the scan keeps failing, because more partitions may have become available. Its clock is that of the queue.
+#[derive(Clone, Debug, Default)]
+pub struct PartialScan {
+    /// When the running one began.
+    began_ms: Option<u64>,
+    after: Option<Key>,
+    /// The earliest time for the next one.
+    next_ms: u64,
+}
+
+impl PartialScan {
+    /// Begins a partial scan unless one has ended recently. Call it when a page of the scan has failed for lack of owners.
+    pub fn begin(&mut self, queue: &ChangeQueue) {
+        if self.began_ms.is_none() && queue.polled_ms() >= self.next_ms {
+            self.began_ms = Some(queue.polled_ms());
+        }
+    }
+
+    /// Whether the next page is to be a partial one.
+    pub fn is_running(&self) -> bool {
+        self.began_ms.is_some()
+    }
+
+    /// The next partial page begins after this key.
+    pub fn after(&self) -> Option<&Key> {
+        self.after.as_ref()
+    }
+
+    /// Like [`Delivered::compare`], but skips the uncovered partitions, whose keys cannot be read either.
+    pub fn compare(
+        &mut self,
+        page: DigestPage,
+        delivered: &Delivered,
+        queue: &mut ChangeQueue,
+        partition_of: impl Fn(&Key) -> PartitionId,
+    ) {
+        for key in delivered.differing(self.after(), &page) {
+            if page.uncovered.binary_search(&partition_of(key)).is_err() {
+                queue.push(key, queue.scan_ms.unwrap_or(0));
+            }
+        }
+        self.after = page.next;
+        if self.after.is_none() {
+            self.end(queue);
+        }
+    }
+
+    /// Ends the partial scan. Call it when one of its pages has failed.
+    pub fn end(&mut self, queue: &ChangeQueue) {
+        let now_ms = queue.polled_ms();
+        let duration_ms = now_ms.saturating_sub(self.began_ms.unwrap_or(now_ms));
+        let next_ms = now_ms + PARTIAL_PAUSE_MS.max(duration_ms * PARTIAL_PAUSE_FACTOR);
+        *self = PartialScan { began_ms: None, after: None, next_ms };
     }
 }

@@ -1,12 +1,17 @@
 """``kv watch`` and the Python client's watch on real processes."""
 
+import base64
 import json
 import os
 import signal
 import subprocess
 
+import msgpack
+import pytest
 from harness import KV, metrics, until
 from support import Writers
+
+from kvorum.watch import NEVER_MS
 
 
 def events(text):
@@ -165,3 +170,63 @@ def test_a_watch_reports_expiries_while_a_node_is_down(cluster):
     until(has_seen_expiries)
     expected = {"cart": ["stays"]}
     until(lambda: live(first + events((site.dir / "events").read_bytes())) == expected)
+
+
+def test_a_watch_that_starts_without_a_quorum_of_some_keys_delivers_the_others(cluster):
+    site = cluster(5)
+    keys = [f"k{n}" for n in range(60)]
+    site.load("default", keys)
+    site.kv("watch", "--state", "state", "--once")
+    bucket = site.connect().bucket("default", text=True)
+    with bucket.watch() as first:
+        assert len(list(first.catch_up())) == len(keys)
+        saved = first.state()
+    site.load("default", keys[:30], "changed")
+    for key in keys[30:]:
+        site.kv("delete", key)
+    expected = {key: ["changed"] for key in keys[:30]} | {key: [] for key in keys[30:]}
+    owners = {key: {it["name"] for it in site.doc("ring", "where", key)["owners"]} for key in keys}
+    down = sorted(owners["k0"])[:2]
+    readable = {key: values for key, values in expected.items() if not owners[key].issuperset(down)}
+    site.kill(down)
+
+    with (site.dir / "events").open("w") as out:
+        site.spawn(KV, "watch", "--json", "--state", "state", stdout=out)
+    python_watch = site.enter_context(bucket.watch(state=saved))
+    seen = {}
+
+    def have_seen(values):
+        while event := python_watch.next(0.1):
+            seen[event.key] = list(event.values)
+        return seen == values == dict(events((site.dir / "events").read_bytes()))
+
+    until(lambda: have_seen(readable))
+    site.start_node(down[0])
+    until(lambda: have_seen(expected))
+
+
+@pytest.mark.parametrize("resumes_late", [False, True])
+def test_a_state_without_expiry_times_misses_no_expiry_and_repeats_no_event(cluster, resumes_late):
+    site = cluster(1)
+    site.kv("put", "flag", "on")
+    site.kv("put", "cart", "stays")
+    site.kv("put", "cart", "goes", "--sibling", "--ttl", "8s")
+    bucket = site.connect().bucket("default", text=True)
+    with bucket.watch() as first:
+        times_ms = {it.key: min(value.expires_at_ms or NEVER_MS for value in it.versions) for it in first.catch_up()}
+        digests = {key: int.from_bytes(it) for key, it in msgpack.unpackb(first.state()).items()}
+    # Release 2c35ca4 saved the digests as they were read.
+    digests = {key: digest ^ times_ms[key.decode()] for key, digest in digests.items()}
+    encoded = {base64.b64encode(key).decode(): digest for key, digest in digests.items()}
+    (site.dir / "state").write_text(json.dumps({"bucket": "default", "prefix": "", "digests": encoded}))
+    old = msgpack.packb({key: digest.to_bytes(16) for key, digest in digests.items()})
+    until(lambda: not resumes_late or len(bucket.get("cart").values) == 1)
+
+    python_watch = site.enter_context(bucket.watch(state=old))
+    # This starts it.
+    event = python_watch.next(0)
+    process = site.spawn(KV, "watch", "--json", "--state", "state", stdout=subprocess.PIPE)
+    assert events(process.stdout.readline()) == [("cart", ["stays"])]
+    event = event or next(python_watch)
+    assert (event.key, event.values) == ("cart", ("stays",))
+    until(lambda: msgpack.unpackb(python_watch.state())[b"flag"] == (digests[b"flag"] ^ NEVER_MS).to_bytes(16))

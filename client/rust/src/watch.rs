@@ -18,10 +18,12 @@ mod expiries;
 use std::collections::{BTreeMap, VecDeque};
 
 use bytes::Bytes;
+use kvorum_protocol::limits::DIGEST_PAGE_ITEMS;
 use kvorum_protocol::mergeable::Joined;
 use kvorum_protocol::message::{DigestPage, GetValue, KeyState, KeyVersion};
-use kvorum_protocol::watch::Delivered;
-use kvorum_protocol::{Context, Key};
+use kvorum_protocol::watch::{Delivered, PartialScan};
+use kvorum_protocol::{Context, Key, RequestError};
+use kvorum_ring::KeyHash;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 
@@ -59,6 +61,7 @@ pub struct Watch {
     prefix: Bytes,
     changes: Changes,
     delivered: Delivered,
+    partial: PartialScan,
     expiries: Expiries,
     page: JoinSet<Result<DigestPage, OperationError>>,
     reads: JoinSet<Vec<Read>>,
@@ -85,6 +88,7 @@ impl Bucket {
             prefix,
             changes,
             delivered,
+            partial: PartialScan::default(),
             expiries,
             page,
             reads,
@@ -147,7 +151,10 @@ impl Watch {
             self.changes.queue().finish(&key, state.is_ok());
             let changed = self.unless_permanent(Some(&key), state)?.filter(|state| {
                 let digest = self.expiries.note(&key, state, self.bucket.client.time_ms());
-                self.delivered.note(&key, digest)
+                // Release 2c35ca4 saved the digest as it was read, perhaps before a sibling expired.
+                let saved = self.delivered.digests.get(&key);
+                let is_delivered = saved == Some(&state.digest) && !state.hides_expiry;
+                self.delivered.note(&key, digest) && !is_delivered
             });
             return Ok(changed.map(|KeyState { versions, merged, context, .. }| {
                 let values = versions.into_iter().map(|it| it.value).collect();
@@ -157,15 +164,45 @@ impl Watch {
         self.begin_requests();
         tokio::select! {
             Some(Ok(read)) = self.reads.join_next() => self.read.extend(read),
-            Some(Ok(page)) = self.page.join_next() => {
-                if let Some(mut page) = self.unless_permanent(None, page)? {
-                    self.expiries.mix_into(&mut page);
-                    self.delivered.compare(page, &mut self.changes.queue());
+            Some(Ok(mut page)) = self.page.join_next() => {
+                if let Ok(page) = &mut page {
+                    self.expiries.mix_into(page);
+                }
+                match self.partial.is_running() {
+                    true => self.handle_partial_page(page),
+                    false => self.handle_page(page)?,
                 }
             }
             () = self.changes.polled() => {}
         }
         self.changes.error().filter(|error| self.changes.is_ended_by(error)).map_or(Ok(None), Err)
+    }
+
+    fn handle_page(
+        &mut self,
+        page: Result<DigestPage, OperationError>,
+    ) -> Result<(), OperationError> {
+        let refusal = page.as_ref().err().and_then(OperationError::refusal);
+        if matches!(refusal, Some(RequestError::Uncovered { .. })) {
+            self.partial.begin(&self.changes.queue());
+        }
+        if let Some(page) = self.unless_permanent(None, page)? {
+            self.delivered.compare(page, &mut self.changes.queue());
+        }
+        Ok(())
+    }
+
+    /// The scan's error stays meanwhile, and its next page finds a permanent one.
+    fn handle_partial_page(&mut self, page: Result<DigestPage, OperationError>) {
+        let partitions = self.bucket.client.topology().layout.partitions();
+        let bucket = self.bucket.name().plain();
+        let partition_of =
+            |key: &Key| partitions.partition_of(KeyHash::of(bucket.as_bytes(), key.as_bytes()));
+        let mut queue = self.changes.queue();
+        match page {
+            Ok(page) => self.partial.compare(page, &self.delivered, &mut queue, partition_of),
+            Err(_) => self.partial.end(&queue),
+        }
     }
 
     fn unless_permanent<T>(
@@ -190,10 +227,13 @@ impl Watch {
             && self.changes.has_positions()
             && Delivered::wants_page(&mut self.changes.queue())
         {
-            let (bucket, prefix, after) =
-                (self.bucket.clone(), self.prefix.clone(), self.delivered.after.clone());
+            let list = self.bucket.list(self.prefix.clone()).limit(DIGEST_PAGE_ITEMS as u32);
+            let list = match self.partial.is_running() {
+                true => list.resume(self.partial.after().cloned()).partial(),
+                false => list.resume(self.delivered.after.clone()),
+            };
             self.page.spawn(async move {
-                let page = bucket.digests(prefix, after).await;
+                let page = list.send_digests().await.map(|reply| reply.answer);
                 if page.is_err() {
                     sleep(limits::POLL_INTERVAL).await;
                 }

@@ -1,6 +1,7 @@
 //! Messages that find and read changed keys, for watches, backups and mirrors. [`crate::watch`] says how they work together.
 
 use bytes::Bytes;
+use kvorum_ring::PartitionId;
 
 use super::{KeyVersion, RequestError, RequestOptions};
 use crate::mergeable::Joined;
@@ -25,6 +26,8 @@ crate::wire_struct! {
         pub items: Vec<KeyDigest>,
         /// As in [`ListDone::next`](super::ListDone::next).
         pub next: Option<Key>,
+        /// As in [`ListDone::uncovered`](super::ListDone::uncovered). The page has none of their keys.
+        pub uncovered: Vec<PartitionId> = Vec::new(),
     }
 }
 
@@ -70,6 +73,8 @@ crate::wire_struct! {
         pub merged: Option<Joined>,
         /// As in [`GetDone::context`](super::GetDone::context).
         pub context: Option<Context>,
+        /// The digest also covers a value that has an expiry time and is not among `versions`, such as an expired sibling.
+        pub hides_expiry: bool = false,
     }
 }
 

@@ -226,8 +226,9 @@ const APPENDED: &[(&str, u32)] = &[
     ("topology-response", 2),
     ("versions-response", 2),
     ("version-page-response", 2),
-    ("state-response", 2),
-    ("batch-state-response", 2),
+    ("digests-response", 2),
+    ("state-response", 3),
+    ("batch-state-response", 3),
     ("put-response", 2),
     ("batch-put-response", 2),
     ("welcome", 2),
@@ -558,6 +559,7 @@ fn messages_of_older_releases_decode_with_defaults() {
         "get-large",
         "list",
         "conflicts",
+        "digests",
     ] {
         let name = format!("{name}-response");
         let place = RESPONSES.iter().position(|response| **response == name);
@@ -575,7 +577,7 @@ fn messages_of_older_releases_decode_with_defaults() {
     }
 }
 
-/// Removes metadata and common prefixes.
+/// Removes metadata, common prefixes and the uncovered partitions of digests.
 fn downgrade_response(response: &mut Response) {
     let strip = |done: &mut GetDone| {
         done.values
@@ -585,6 +587,7 @@ fn downgrade_response(response: &mut Response) {
     match response {
         Response::Get(done) | Response::Stored(done) => strip(done),
         Response::List(done) | Response::Conflicts(done) => done.prefixes.clear(),
+        Response::Digests(page) => page.uncovered.clear(),
         Response::Merged(done) => done.written_ms = None,
         Response::InSession { response, .. } => downgrade_response(response),
         Response::BatchGet(done) => done.outcomes.iter_mut().for_each(|outcome| match outcome {

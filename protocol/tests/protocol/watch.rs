@@ -4,7 +4,8 @@ use std::collections::BTreeSet;
 
 use kvorum_protocol::Key;
 use kvorum_protocol::message::{DigestPage, KeyDigest};
-use kvorum_protocol::watch::{ChangeQueue, Delivered};
+use kvorum_protocol::watch::{ChangeQueue, Delivered, PartialScan};
+use kvorum_ring::PartitionId;
 
 const KEYS: u32 = 3;
 
@@ -29,37 +30,77 @@ fn pages(cases: &[Case]) -> Vec<DigestPage> {
             items.push(KeyDigest { key: key.clone(), digest: Some(*stored), value_bytes: 1 });
         }
         if *ends_page {
-            pages.push(DigestPage { items: std::mem::take(&mut items), next: Some(key.clone()) });
+            let items = std::mem::take(&mut items);
+            pages.push(DigestPage { items, next: Some(key.clone()), uncovered: Vec::new() });
         }
     }
-    pages.push(DigestPage { items, next: None });
+    pages.push(DigestPage { items, next: None, uncovered: Vec::new() });
     pages
 }
 
-#[test]
-fn a_scan_queues_exactly_the_changed_keys_wherever_its_pages_end() {
+/// Every combination of states and page boundaries.
+fn all_cases() -> impl Iterator<Item = Vec<Case>> {
     let choices = 2 * STATES.len();
-    for number in 0..choices.pow(KEYS) {
-        let cases = Vec::from_iter((0..KEYS).map(|place| {
+    (0..choices.pow(KEYS)).map(move |number| {
+        Vec::from_iter((0..KEYS).map(|place| {
             let choice = number / choices.pow(place) % choices;
             let (delivered, stored) = STATES[choice / 2];
             let key = Key::new(format!("k{place}")).unwrap();
             Case { key, delivered, stored, ends_page: choice % 2 == 1 }
-        }));
+        }))
+    })
+}
+
+fn delivered(cases: &[Case]) -> Delivered {
+    let mut delivered = Delivered::default();
+    for case in cases {
+        delivered.note(&case.key, case.delivered);
+    }
+    delivered
+}
+
+fn changed(cases: &[Case]) -> BTreeSet<Key> {
+    cases.iter().filter(|case| case.delivered != case.stored).map(|case| case.key.clone()).collect()
+}
+
+#[test]
+fn a_scan_queues_exactly_the_changed_keys_wherever_its_pages_end() {
+    for (number, cases) in all_cases().enumerate() {
         let mut queue = ChangeQueue::new(100);
-        let mut delivered = Delivered::default();
-        for case in &cases {
-            delivered.note(&case.key, case.delivered);
-        }
+        let mut delivered = delivered(&cases);
 
         for page in pages(&cases) {
             assert!(Delivered::wants_page(&mut queue));
             delivered.compare(page, &mut queue);
         }
 
-        let changed = cases.into_iter().filter(|case| case.delivered != case.stored);
-        let expected = BTreeSet::from_iter(changed.map(|case| case.key));
-        assert_eq!(BTreeSet::from_iter(queue.take(usize::MAX)), expected, "case {number}");
+        assert_eq!(BTreeSet::from_iter(queue.take(usize::MAX)), changed(&cases), "case {number}");
         assert!(!queue.needs_scan());
+    }
+}
+
+#[test]
+fn a_partial_scan_queues_the_changed_keys_of_covered_partitions_and_leaves_the_scan_running() {
+    let uncovered_key = Key::new("k1").unwrap();
+    let partition_of = |key: &Key| PartitionId((*key == uncovered_key).into());
+    for (number, cases) in all_cases().enumerate() {
+        let mut queue = ChangeQueue::new(100);
+        let mut partial = PartialScan::default();
+        assert!(Delivered::wants_page(&mut queue));
+        partial.begin(&queue);
+
+        for mut page in pages(&cases) {
+            assert!(partial.is_running());
+            page.items.retain(|item| item.key != uncovered_key);
+            page.uncovered = vec![PartitionId(1)];
+            partial.compare(page, &delivered(&cases), &mut queue, partition_of);
+        }
+
+        let mut expected = changed(&cases);
+        expected.remove(&uncovered_key);
+        assert_eq!(BTreeSet::from_iter(queue.take(usize::MAX)), expected, "case {number}");
+        assert!(queue.needs_scan());
+        partial.begin(&queue);
+        assert!(!partial.is_running(), "the next one must wait");
     }
 }

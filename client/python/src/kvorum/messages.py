@@ -1811,6 +1811,8 @@ class DigestPage:
 
     items: tuple[KeyDigest, ...]
     next: bytes | None
+    uncovered: tuple[int, ...] = ()
+    """The unreachable partitions that a partial page omits."""
 
 
 @dataclass(frozen=True)
@@ -1821,6 +1823,8 @@ class KeyState:
     versions: tuple[KeyVersion[bytes], ...]
     merged: Annotated[Joined[bytes], JOINED] | None
     context: Annotated[bytes, Context]
+    hides_expiry: bool = False
+    """The digest also covers a value that has an expiry time and is not among ``versions``, such as an expired sibling."""
 
 
 @dataclass(frozen=True)

@@ -35,6 +35,15 @@ CHANGED_KEYS = 250_000
 OVERDUE_PAUSE_MS = 2_000
 """The pause between reads of a value that has expired only by the client's clock."""
 
+NEVER_MS = 2**64 - 1
+"""The expiry time of a key whose values do not expire."""
+
+PARTIAL_PAUSE_S = 5.0
+"""The shortest pause between two partial scans."""
+
+PARTIAL_PAUSE_FACTOR = 10
+"""A pause lasts at least this many times as long as the partial scan before it."""
+
 DIGEST_PAGE_ITEMS = 10_000
 BATCH_KEYS = 128
 BATCH_READERS = 4
@@ -104,6 +113,10 @@ class Watch(Generic[Data]):
 
     def state(self) -> bytes:
         """The keys and digests of the events returned so far, to resume from. Save it only after handling those events."""
+        while self._feed.converted:
+            key, old, new = self._feed.converted.popleft()
+            if self._delivered.get(key) == old:
+                self._delivered[key] = new
         return bytes(msgpack.packb(self._delivered))
 
     @property
@@ -128,6 +141,7 @@ class Expiries:
 
     Such a key is read again at that time. The time is also mixed into its saved digest. That digest changes when one of several siblings
     expires, and it differs from the listed one, so a resumed watch reads the key and learns the time again.
+    The digests of the other keys are mixed with ``NEVER_MS``. So those that release 2c35ca4 saved, without any time, differ once too.
     """
 
     def __init__(self) -> None:
@@ -152,7 +166,9 @@ class Expiries:
 
     def mixed(self, key: bytes, digest: bytes) -> bytes:
         """The digest as it is saved."""
-        return (int.from_bytes(digest) ^ self._expires_at_ms.get(key, 0)).to_bytes(len(digest))
+        if digest == _ABSENT:
+            return digest
+        return (int.from_bytes(digest) ^ self._expires_at_ms.get(key, NEVER_MS)).to_bytes(len(digest))
 
     def take_due(self) -> Iterator[bytes]:
         """The keys that must be read now."""
@@ -172,7 +188,10 @@ class Feed:
         """The digest of each key's last read."""
         self.events: deque[tuple[WatchEvent, bytes, bool]] = deque()
         """Each with its digest, and whether it was read after catching up."""
+        self.converted: deque[tuple[bytes, bytes, bytes]] = deque()
+        """The unchanged keys of a state of release 2c35ca4, each with its old and its new digest."""
         self._expiries = Expiries()
+        self._next_partial_scan_s = 0.0
         self._checked_silence: tuple[frozenset[bytes], Topology] | None = None
         self.delays: dict[bytes | str, errors.KvorumError] = {}
         """The last error of each key that cannot be read, of the polls and of the scan."""
@@ -325,7 +344,6 @@ class Feed:
             self._queue(self._reading)
             missing, after, is_last = set(self.digests), None, False
             while not is_last:
-                await self._until(lambda: len(self._pending) + len(self._reading) <= CHANGED_KEYS // 2)
                 page = await self._list(after)
                 after, is_last = page.next, page.next is None
                 missing.difference_update(item.key for item in page.items)
@@ -342,11 +360,38 @@ class Feed:
         return self._expiries.mixed(listed.key, listed.digest) == self.digests.get(listed.key, _ABSENT)
 
     async def _list(self, after: bytes | None) -> messages.DigestPage:
-        request = messages.ListDigests(self._bucket.name, self._prefix, after, DIGEST_PAGE_ITEMS, False, _options())
+        now = asyncio.get_running_loop().time
         while True:
             with self._retrying("scan"):
-                return await self._call(request, messages.DigestPage)
+                return await self._page(after, partial=False)
+            if isinstance(self.delays["scan"], errors.Uncovered) and now() >= self._next_partial_scan_s:
+                began_s = now()
+                with contextlib.suppress(errors.KvorumError):
+                    await self._scan_partially()
+                self._next_partial_scan_s = now() + max(PARTIAL_PAUSE_S, (now() - began_s) * PARTIAL_PAUSE_FACTOR)
             await asyncio.sleep(POLL_INTERVAL_S)
+
+    async def _page(self, after: bytes | None, partial: bool) -> messages.DigestPage:
+        await self._until(lambda: len(self._pending) + len(self._reading) <= CHANGED_KEYS // 2)
+        request = messages.ListDigests(self._bucket.name, self._prefix, after, DIGEST_PAGE_ITEMS, partial, _options())
+        return await self._call(request, messages.DigestPage)
+
+    async def _scan_partially(self) -> None:
+        """Queues the changed keys of the partitions that have a quorum, while the scan waits for the others."""
+        missing, after, is_last = set(self.digests), None, False
+        uncovered: set[int] = set()
+        while not is_last:
+            page = await self._page(after, partial=True)
+            after, is_last = page.next, page.next is None
+            uncovered.update(page.uncovered)
+            missing.difference_update(item.key for item in page.items)
+            self._queue(item.key for item in page.items if not self._is_saved(item))
+        for key in sorted(missing):
+            place = self._core.topology.place(self._bucket.name, key)
+            if place is not None and place.partition not in uncovered:
+                self._queue([key])
+            # Hashing many keys must not block the event loop.
+            await asyncio.sleep(0)
 
     async def _read_batches(self) -> None:
         while True:
@@ -380,7 +425,11 @@ class Feed:
     async def _finish(self, key: bytes, state: messages.KeyState) -> None:
         self._expiries.note(key, state)
         digest = self._expiries.mixed(key, state.digest)
-        if digest != self.digests.get(key, _ABSENT):
+        if state.digest == self.digests.get(key) and not state.hides_expiry:
+            # Release 2c35ca4 saved the digest as it was read, perhaps before a sibling expired.
+            self.converted.append((key, state.digest, digest))
+            self.digests[key] = digest
+        elif digest != self.digests.get(key, _ABSENT):
             versions = tuple([await self._bucket._inlined(key, found.version, None) for found in state.versions])
             event = WatchEvent(key, versions, state.merged, state.context)
             self.events.append((event, digest, self._is_caught_up))

@@ -2,6 +2,7 @@
 //!
 //! A watch therefore reads such a key again at that time. It also mixes the time into the digest that it saves. That digest changes when
 //! one of several siblings expires, and it differs from the listed one, so a resumed watch reads the key and learns the time again.
+//! The digests of the other keys are mixed with [`NEVER_MS`]. So those that release 2c35ca4 saved, without any time, differ once too.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,6 +11,9 @@ use kvorum_protocol::message::{DigestPage, KeyState};
 
 /// The pause between reads of a value that has expired only by the client's clock.
 const OVERDUE_PAUSE_MS: u64 = 2_000;
+
+/// The expiry time of a key whose values do not expire.
+const NEVER_MS: u64 = u64::MAX;
 
 #[derive(Debug, Clone, Copy)]
 struct Expiry {
@@ -31,7 +35,7 @@ impl Expiries {
             self.by_read_time.remove(&(earlier.read_at_ms, key.clone()));
         }
         let times_ms = state.versions.iter().filter_map(|it| it.value.expires_at_ms);
-        let Some(at_ms) = times_ms.min() else { return state.digest };
+        let Some(at_ms) = times_ms.min() else { return mixed(state.digest, NEVER_MS) };
         let read_at_ms = if at_ms > now_ms { at_ms } else { now_ms + OVERDUE_PAUSE_MS };
         self.by_key.insert(key.clone(), Expiry { at_ms, read_at_ms });
         self.by_read_time.insert((read_at_ms, key.clone()));
@@ -41,9 +45,8 @@ impl Expiries {
     /// Makes listed digests comparable with the saved ones, so that a scan does not read every key that expires.
     pub(super) fn mix_into(&self, page: &mut DigestPage) {
         for item in &mut page.items {
-            if let Some(expiry) = self.by_key.get(&item.key) {
-                item.digest = item.digest.map(|digest| mixed(digest, expiry.at_ms));
-            }
+            let at_ms = self.by_key.get(&item.key).map_or(NEVER_MS, |expiry| expiry.at_ms);
+            item.digest = item.digest.map(|digest| mixed(digest, at_ms));
         }
     }
 
@@ -57,6 +60,7 @@ impl Expiries {
     }
 }
 
+/// The digest of a key without a value stays 0.
 fn mixed(digest: u128, expires_at_ms: u64) -> u128 {
-    digest ^ u128::from(expires_at_ms)
+    if digest == 0 { 0 } else { digest ^ u128::from(expires_at_ms) }
 }

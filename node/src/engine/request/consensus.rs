@@ -383,6 +383,7 @@ impl Consensus {
             versions,
             merged: None,
             context: current.map(|dot| self.context(turn, dot)),
+            hides_expiry: false,
         }
     }
 

@@ -404,11 +404,16 @@ impl List {
         }
     }
 
-    fn answer(&mut self, turn: &mut Turn<'_>, page: Page) -> Progress {
+    fn answer(&mut self, turn: &mut Turn<'_>, mut page: Page) -> Progress {
         let (rule, uncovered) = (self.listing.rule, self.uncovered.iter().copied().collect());
         let response = match self.listing.wanted {
             _ if self.listing.detail == Detail::Digests => {
-                Ok(Response::Digests(page.digests(self.listing.r)))
+                if !self.uncovered.is_empty() {
+                    page.entries.retain(|found| {
+                        !self.uncovered.contains(&self.listing.partition_of(turn, &found.entry.key))
+                    });
+                }
+                Ok(Response::Digests(page.digests(self.listing.r, uncovered)))
             }
             _ if self.listing.detail != Detail::Sizes => {
                 page.versions(rule).map(Response::VersionPage)

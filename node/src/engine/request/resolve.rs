@@ -27,11 +27,16 @@ impl Shown {
             Shown::Values(values) => (values, None),
             Shown::Merged(merged) => (Vec::new(), merged),
         };
+        let is_hidden = |(dot, version): &(Dot, Version)| {
+            version.expires_at_ms.is_some() && values.iter().all(|it| it.dot != *dot)
+        };
+        let hides_expiry = !values.is_empty() && set.is_some_and(|set| set.values().any(is_hidden));
         KeyState {
             digest,
             versions: values.into_iter().map(KeyVersion::unversioned).collect(),
             merged,
             context,
+            hides_expiry,
         }
     }
 

@@ -540,8 +540,7 @@ impl RequestContext<'_> {
     ) -> Result<Box<dyn Machine>, RequestError> {
         self.check_watch(&list.bucket)?;
         let options = list.options.clone();
-        let list =
-            ListRequest { quorum: true, partial: false, delimiter: Default::default(), ..list };
+        let list = ListRequest { quorum: true, delimiter: Default::default(), ..list };
         Ok(Box::new(List::new(
             self.check_list(list, Wanted::Keys, Detail::Digests)?,
             options,

@@ -7,6 +7,7 @@ use kvorum_protocol::message::{
     StateOutcome,
 };
 use kvorum_protocol::{Actor, Dot, Replaces};
+use kvorum_ring::PartitionId;
 
 use super::{bucket, context, key, options, put};
 
@@ -58,7 +59,11 @@ pub(crate) fn responses() -> [Response; 4] {
     ];
     let keys = vec![key("greeting"), key("green"), key("greeting")];
     [
-        Response::Digests(DigestPage { items, next: Some(key("b")) }),
+        Response::Digests(DigestPage {
+            items,
+            next: Some(key("b")),
+            uncovered: vec![PartitionId(7)],
+        }),
         Response::State(KeyState { versions: vec![version], ..found }),
         Response::BatchState(BatchStateDone { outcomes }),
         Response::Recent(RecentPage { keys, position: POSITION, is_gap: false, has_more: true }),

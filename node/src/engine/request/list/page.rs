@@ -107,13 +107,14 @@ impl Page {
     }
 
     /// The page's keys, with the digests on which `quorum` owners agree.
-    pub(super) fn digests(self, quorum: usize) -> DigestPage {
+    pub(super) fn digests(self, quorum: usize, uncovered: Vec<PartitionId>) -> DigestPage {
         let item = |LiveKey { entry, agreeing, .. }| KeyDigest {
             key: entry.key,
             digest: entry.digest.filter(|_| agreeing >= quorum),
             value_bytes: entry.value_bytes,
         };
-        DigestPage { items: self.entries.into_iter().map(item).collect(), next: self.next }
+        let items = self.entries.into_iter().map(item).collect();
+        DigestPage { items, next: self.next, uncovered }
     }
 
     /// Ends the page after `length` keys, at least one.
