@@ -34,6 +34,7 @@ use tokio::time::{Instant, timeout};
 use crate::api::cors;
 use crate::error::require;
 use crate::memory::{Reservation, Sender};
+use crate::user_agent::UserAgent;
 use crate::{Gateway, catalog, limits};
 
 /// What the layers learn about a request, and `s3s` would not pass on.
@@ -174,7 +175,7 @@ struct Arrival {
     method: Method,
     uri: Uri,
     bucket: String,
-    is_from_minio_js: bool,
+    user_agent: UserAgent,
 }
 
 async fn pass(service: &service::S3Service, request: HttpRequest) -> S3Result<HttpResponse> {
@@ -271,8 +272,7 @@ impl Router {
                 .unwrap_or_default()
                 .to_owned(),
             uri,
-            is_from_minio_js: header(request.headers(), "user-agent")
-                .is_some_and(|it| it.contains("minio-js/")),
+            user_agent: UserAgent::of(request.headers()),
         };
         tracked.lock().length = length;
         tracked.set_header("x-amz-request-id", &arrival.id);

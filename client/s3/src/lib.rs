@@ -30,6 +30,7 @@ mod planted;
 mod server;
 mod sweep;
 mod tls;
+mod user_agent;
 mod xml;
 
 use std::net::SocketAddr;

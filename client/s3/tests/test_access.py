@@ -139,6 +139,8 @@ def test_the_public_uses_only_its_own_uploads(site, s3, bucket, at):
     anyone = unsigned(site, s3)
     for initiator, expected in (s3, "AccessDenied"), (anyone, None):
         upload = at | {"UploadId": initiator.create_multipart_upload(**at)["UploadId"]}
+        assert len(s3.list_multipart_uploads(Bucket=bucket)["Uploads"]) == (1 if expected else 2)
+        assert len(anyone.list_multipart_uploads(Bucket=bucket).get("Uploads", [])) == (0 if expected else 1)
         assert code(anyone.upload_part, **upload, PartNumber=1, Body=b"") == expected
         assert code(anyone.list_parts, **upload) == expected
         assert code(anyone.abort_multipart_upload, **upload) == expected

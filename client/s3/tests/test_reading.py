@@ -10,6 +10,7 @@ import urllib.error
 import urllib.request
 from concurrent.futures import ThreadPoolExecutor
 from urllib.parse import quote, unquote_plus, urlsplit
+from xml.etree import ElementTree
 
 import pytest
 import urllib3
@@ -654,6 +655,31 @@ def test_a_bucket_takes_a_thousand_lifecycle_rules(s3, bucket):
     s3.put_bucket_lifecycle_configuration(Bucket=bucket, LifecycleConfiguration={"Rules": rules})
     assert s3.get_bucket_lifecycle_configuration(Bucket=bucket)["Rules"] == rules
     s3.delete_bucket_lifecycle(Bucket=bucket)
+
+
+def test_a_listing_has_its_elements_in_the_order_that_zs3_reads(site, s3, bucket):
+    for key in "a", "b/c", "d":
+        s3.put_object(Bucket=bucket, Key=key)
+    listing = ElementTree.fromstring(raw(site, s3, "GET", f"/{bucket}?delimiter=%2F&max-keys=2").text)
+    names = " ".join(child.tag.partition("}")[2] for child in listing)
+    assert names == "Name Prefix Marker NextMarker MaxKeys Delimiter IsTruncated Contents CommonPrefixes"
+
+
+def test_zs3_gets_buckets_without_their_region(site, s3, bucket):
+    assert "<BucketRegion>" in raw(site, s3, "GET", "/").text
+    listed = raw(site, s3, "GET", "/", headers={"User-Agent": "Drakma/2.0.10 (SBCL 2.2.9)"}).text
+    assert f"<Name>{bucket}</Name>" in listed
+    assert "<BucketRegion>" not in listed
+
+
+def test_terraform_gets_a_code_whose_message_it_shows_at_the_limit_of_versions(site, s3, bucket):
+    s3.put_bucket_versioning(Bucket=bucket, VersioningConfiguration={"Status": "Enabled"})
+    for _ in range(1000):
+        s3.put_object(Bucket=bucket, Key="lock")
+    for agent, expected in ("APN/1.0 OpenTofu/1.10.0", "TooManyVersions"), ("other", "InvalidRequest"):
+        answer = raw(site, s3, "PUT", f"/{bucket}/lock", "x", {"User-Agent": agent}).text
+        assert f"<Code>{expected}</Code>" in answer
+        assert "1,000 versions" in answer
 
 
 def test_minio_js_gets_the_status_that_it_needs_after_tagging_a_bucket(site, s3, bucket):

@@ -13,6 +13,7 @@ use super::{acl, tagging};
 use crate::access::{Call, Need};
 use crate::catalog::{Configuration, S3Bucket, Stored, to_xml};
 use crate::error::{require, translate};
+use crate::user_agent::UserAgent;
 use crate::{limits, object};
 
 /// In this region, S3 reports no location, and creating one's own bucket again succeeds.
@@ -232,10 +233,12 @@ pub(super) async fn list_buckets(
             && input.bucket_region.as_ref().is_none_or(|it| it == region)
             && call.is_granted(name, Need::See)
     });
+    // Amazon names the region only if the request has a parameter. ZS3 sends none, and refuses the element.
+    let shows_region = UserAgent::of(&call.headers) != UserAgent::Zs3;
     let mut buckets = Vec::new();
     for (name, bucket) in wanted.by_ref().take(most as usize) {
         buckets.push(dto::Bucket {
-            bucket_region: Some(region.clone()),
+            bucket_region: shows_region.then(|| region.clone()),
             creation_date: Some(object::timestamp(bucket.created_ms())),
             name: Some(name.clone()),
         });

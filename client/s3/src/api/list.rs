@@ -409,11 +409,16 @@ pub(super) async fn list_multipart_uploads(
         let scan = Scan::new(state, &format!("{start}{}", query.prefix), false);
         scans.push(scan.after(&after, query.most)?);
     }
+    let is_public = !call.is_granted_to_key(&input.bucket, Need::List(&query.prefix));
+    let may_write = |key: &str| call.is_granted_to_key(&input.bucket, Need::Write(key));
     let mut page: Vec<Entry<ListedUpload>> = Vec::new();
     while page.len() <= query.most
         && let Some(record) = Scan::next_of(&mut scans).await?
     {
         let Some((key, id, begun_ms)) = multipart::listed(&query.bucket, &record) else { continue };
+        if is_public && multipart::is_begun_with_key(&record) && !may_write(key) {
+            continue;
+        }
         let previous = page.last().map_or(&marker, |entry| &entry.name);
         match query.prefix_of(key) {
             // This page or an earlier one has the prefix already.

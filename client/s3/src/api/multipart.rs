@@ -31,8 +31,13 @@ use crate::{limits, object};
 /// The end of the id of an upload whose records are in [`Catalog::wide_state`].
 const WIDE_SUFFIX: &str = "-5";
 
-/// The tag of an `open` record whose upload an S3 key has begun by its own grant. The public cannot use that upload.
+/// The tag of an `open` record whose upload an S3 key has begun by its own grant. The public cannot see or use that upload.
 pub(super) const BEGUN_WITH_KEY: &str = ":signed";
+
+/// Whether a listed `open` record has [`BEGUN_WITH_KEY`].
+pub(super) fn is_begun_with_key(record: &KeyVersions) -> bool {
+    record.versions.iter().any(|version| version.value.about.tag(BEGUN_WITH_KEY).is_some())
+}
 
 kvorum_protocol::wire_struct! {
     pub(super) struct StoredPart {

@@ -1,19 +1,23 @@
 //! Writes an object. It becomes visible by one native write, after all its bytes are durable and verified.
 
 use bytes::{Bytes, BytesMut};
+use hyper::StatusCode;
 use kvorum_client::Bucket;
 use kvorum_protocol::message::GetValue;
-use kvorum_protocol::{About, Actor, Context, Dot, ErrorClass, Key, Part, Versioning};
+use kvorum_protocol::{
+    About, Actor, Context, Dot, ErrorClass, Key, Part, RequestError, Versioning,
+};
 use s3s::dto;
-use s3s::{S3ErrorCode, S3Result, s3_error};
+use s3s::{S3Error, S3ErrorCode, S3Result, s3_error};
 
 use super::content::{Content, Verified};
 use super::{acl, lifecycle, tagging};
 use crate::access::{Call, Need};
 use crate::catalog::S3Bucket;
 use crate::checksum::with_checksum;
-use crate::error::{conflict, precondition_failed, require, translate};
+use crate::error::{conflict, custom, precondition_failed, refusal, require, translate};
 use crate::etags::ETags;
+use crate::user_agent::UserAgent;
 use crate::{Gateway, limits, object, xml};
 
 /// A write's `If-Match` and `If-None-Match`.
@@ -273,6 +277,16 @@ pub(super) fn complete_metadata(call: &Call, about: &About, tags: &[dto::Tag]) -
     object::check(object::with_tags(about, &tags))
 }
 
+/// The SDK for Go drops the message of a put's `InvalidRequest`, so Terraform would not say why it cannot lock its state.
+fn with_cause(call: &Call, error: S3Error) -> S3Error {
+    if UserAgent::of(&call.headers) == UserAgent::Terraform
+        && let Some(cause @ RequestError::TooManyVersions) = refusal(&error)
+    {
+        return custom(StatusCode::BAD_REQUEST, "TooManyVersions", cause.to_string());
+    }
+    error
+}
+
 pub(super) async fn put_object(
     mut call: Call,
     mut input: dto::PutObjectInput,
@@ -293,7 +307,8 @@ pub(super) async fn put_object(
     let target = Target::of(&call, &input.bucket, &input.key).await?;
     let about = complete_metadata(&call, &object::described(&call.headers)?, &tags)?;
     let content = Content::of_body(&call, input.body, input.content_length, None)?;
-    let Stored { value: stored, version_id } = target.store(&call, content, about).await?;
+    let stored = target.store(&call, content, about).await;
+    let Stored { value: stored, version_id } = stored.map_err(|error| with_cause(&call, error))?;
     // `s3s` leaves these out of its answer to a form.
     if let Some(id) = version_id.clone() {
         call.tracked.set_header("x-amz-version-id", id);

@@ -6,7 +6,23 @@ fn first_children(parent: &str) -> &'static [&'static str] {
         "AccessControlPolicy" | "ListAllMyBucketsResult" => &["Owner"],
         "Owner" | "Initiator" | "Grantee" => &["ID"],
         "Bucket" => &["Name", "CreationDate"],
+        "ListBucketResult" => &[
+            "Name",
+            "Prefix",
+            "Marker",
+            "NextMarker",
+            "StartAfter",
+            "ContinuationToken",
+            "NextContinuationToken",
+            "KeyCount",
+            "MaxKeys",
+            "Delimiter",
+            "EncodingType",
+            "IsTruncated",
+            "Contents",
+        ],
         "Contents" => &["Key", "LastModified", "ETag", "Size"],
+        "Error" => &["Key", "VersionId"],
         "Rule" => &["ID", "Prefix", "Filter", "Status", "Expiration"],
         _ => &[],
     }
@@ -72,6 +88,13 @@ fn split_elements(content: &str) -> Option<Vec<&str>> {
 #[cfg(test)]
 mod tests {
     use super::in_amazons_order;
+
+    #[test]
+    fn a_failed_delete_begins_with_its_key() {
+        let given = "<DeleteResult><Error><Code>c</Code><Key>k</Key></Error></DeleteResult>";
+        let expected = "<DeleteResult><Error><Key>k</Key><Code>c</Code></Error></DeleteResult>";
+        assert_eq!(in_amazons_order(given).as_deref(), Some(expected));
+    }
 
     #[test]
     fn only_the_direct_children_of_an_element_are_ordered_by_its_name() {

@@ -14,6 +14,7 @@ use tokio::time::{Interval, MissedTickBehavior, interval};
 use super::order::in_amazons_order;
 use super::{Arrival, Progress};
 use crate::memory::{attach, too_busy};
+use crate::user_agent::UserAgent;
 use crate::xml::is_forbidden;
 use crate::{Gateway, limits};
 
@@ -65,7 +66,7 @@ pub(super) fn complete(
     // Amazon's model, which `s3s` follows, differs here from Amazon's answer. minio-js accepts only the model's.
     if response.status() == StatusCode::OK
         && progress.call.as_deref() == Some("PutBucketTagging")
-        && !arrival.is_from_minio_js
+        && arrival.user_agent != UserAgent::MinioJs
     {
         *response.status_mut() = StatusCode::NO_CONTENT;
     }
@@ -92,7 +93,8 @@ fn interleaved(response: &HttpResponse, listed_markers: &[bool]) -> Option<Strin
 /// The answers that JetS3t and ZS3 read in sequence.
 fn reordered(response: &HttpResponse, call: Option<&str>) -> Option<String> {
     let call = call.filter(|_| response.status().is_success())?;
-    let others = ["GetBucketAcl", "GetObjectAcl", "GetBucketLifecycleConfiguration"];
+    let others =
+        ["DeleteObjects", "GetBucketAcl", "GetObjectAcl", "GetBucketLifecycleConfiguration"];
     if !call.starts_with("List") && !others.contains(&call) {
         return None;
     }
