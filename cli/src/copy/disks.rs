@@ -35,7 +35,10 @@ impl OwnerDisks {
 /// The id of a disk whose node has not answered.
 const UNSEEN: u64 = 0;
 
-/// Readings that are at most this far apart count as one uninterrupted observation.
+/// How often a running copy reads the disks. A node that joins must be seen with its first disk.
+pub(super) const FOLLOW_EVERY: Duration = Duration::from_secs(2);
+
+/// One layout change counts as observed if the readings around it are at most this far apart.
 const LONGEST_GAP: Duration = Duration::from_secs(30);
 
 /// The members' disks at one time.
@@ -43,7 +46,10 @@ const LONGEST_GAP: Duration = Duration::from_secs(30);
 pub(super) struct Disks {
     /// The disks of the nodes that own partitions. Nodes of older releases report no id.
     ids: DiskIds,
+    /// It includes the cancelled changes.
     layout_version: u64,
+    /// The changes that were cancelled since the layout came into force.
+    cancelled: u64,
     /// The layout changes after this version have been observed.
     observed_since_version: u64,
     /// The nodes that became owners in those changes.
@@ -117,10 +123,12 @@ impl Disks {
         let answers = Vec::from_iter(statuses.iter().filter_map(|(_, status)| status.as_ref()));
         // The next change skips the versions of cancelled ones, and must not count as several.
         let cancelled = answers.iter().map(|status| status.cancelled_changes).min().unwrap_or(0);
-        let layout_version = version_of_owners(layout) + u64::from(cancelled);
+        let cancelled = u64::from(cancelled);
+        let layout_version = version_of_owners(layout) + cancelled;
         let mut disks = Disks {
             machines: machines(layout),
             layout_version,
+            cancelled,
             observed_since_version: layout_version,
             is_unreachable: answers.is_empty(),
             is_settled: true,
@@ -179,6 +187,18 @@ impl Disks {
     /// Whether a node may have left the layout since the client's topology was fetched.
     pub(super) fn needs_current_topology(&self) -> bool {
         !self.down.is_empty() || self.machines.keys().any(|owner| !self.ids.contains_key(owner))
+    }
+
+    /// The layout and its count of cancelled changes are read at different moments. When a change ends, one of them can be outdated.
+    fn correct_cancelled(&mut self, previous: &Disks) {
+        let in_force = self.layout_version - self.cancelled;
+        if in_force == previous.layout_version - previous.cancelled {
+            self.cancelled = self.cancelled.max(previous.cancelled);
+        } else if self.cancelled == previous.cancelled {
+            self.cancelled = 0;
+        }
+        self.layout_version = in_force + self.cancelled;
+        self.observed_since_version = self.layout_version;
     }
 
     fn disk_of(&self, node: &str) -> Option<u64> {
@@ -296,9 +316,20 @@ pub(super) struct LayoutHistory {
 impl LayoutHistory {
     /// Takes each reading, and adds what the earlier ones have shown.
     pub(super) fn complete(&mut self, disks: &mut Disks) {
-        if let Some((at, previous)) = &self.previous
-            && (at.elapsed() < LONGEST_GAP || previous.layout_version == disks.layout_version)
+        if let Some((_, previous)) =
+            self.previous.as_ref().filter(|(at, _)| at.elapsed() < LONGEST_GAP)
         {
+            disks.correct_cancelled(previous);
+        }
+        let is_observed = |(at, previous): &&(Instant, Disks)| {
+            match disks.layout_version.abs_diff(previous.layout_version) {
+                0 => true,
+                1 => at.elapsed() < LONGEST_GAP,
+                // A node may have joined, lost its disk and left again.
+                _ => false,
+            }
+        };
+        if let Some((_, previous)) = self.previous.as_ref().filter(is_observed) {
             disks.observed_since_version = previous.observed_since_version;
             disks.arrivals = previous.arrivals.clone();
             for (node, id) in &disks.ids {
@@ -430,6 +461,35 @@ mod tests {
         }
         all[3..].copy_from_slice(&[("d", 8), ("e", 9)]);
         assert_eq!(observe(in_layout(2, &all)), Loss::Possible);
+    }
+
+    #[test]
+    fn several_changes_between_two_readings_may_hide_a_loss() {
+        let mut history = LayoutHistory::default();
+        for (version, expected) in [(0, Loss::Impossible), (2, Loss::Possible), (2, Loss::Possible)]
+        {
+            let mut reading = in_layout(version, &[("a", 1), ("b", 2), ("c", 3)]);
+            history.complete(&mut reading);
+            assert_eq!(loss(&reading), expected);
+        }
+    }
+
+    #[test]
+    fn a_change_after_a_cancelled_one_counts_once_whichever_reading_is_outdated() {
+        for (outdated_version, outdated_count) in [(0, 0), (2, 1)] {
+            let mut history = LayoutHistory::default();
+            let mut versions = Vec::new();
+            for (in_force, cancelled) in
+                [(0, 0), (0, 1), (outdated_version, outdated_count), (2, 0)]
+            {
+                let all = [("a", 1), ("b", 2), ("c", 3)];
+                let mut reading = Disks { cancelled, ..in_layout(in_force + cancelled, &all) };
+                history.complete(&mut reading);
+                assert_eq!(loss(&reading), Loss::Impossible);
+                versions.push(reading.layout_version);
+            }
+            assert!(versions.is_sorted(), "{versions:?}");
+        }
     }
 
     #[test]

@@ -12,7 +12,7 @@ use tokio::time::sleep;
 
 use crate::connect::reports::{nodes_with_unseen_writes, statuses};
 use crate::copy::STATUS_PATIENCE;
-use crate::copy::disks::{Copies, Disks, LayoutHistory, Loss, OwnerDisks};
+use crate::copy::disks::{Copies, Disks, FOLLOW_EVERY, LayoutHistory, Loss, OwnerDisks};
 use crate::terminal::exit_code::ExitCode;
 use crate::terminal::failure::{Failure, Outcome};
 use crate::terminal::output::Output;
@@ -21,9 +21,6 @@ use crate::terminal::output::Output;
 const SILENCE_PATIENCE: Duration = Duration::from_secs(20);
 
 const ASK_EVERY: Duration = Duration::from_millis(500);
-
-/// A node that joins must be seen with its first disk.
-const FOLLOW_EVERY: Duration = Duration::from_secs(2);
 
 pub(super) struct TargetNodes {
     readings: Arc<Readings>,

@@ -14,7 +14,7 @@ use tokio::sync::Mutex;
 use tokio::time::{sleep, timeout};
 
 use crate::connect::reports::{Survey, is_cut_off, statuses, values_at_risk};
-use crate::copy::disks::{Disks, LayoutHistory};
+use crate::copy::disks::{Disks, FOLLOW_EVERY, LayoutHistory};
 use crate::keys::transfer::failed;
 use crate::terminal::failure::Outcome;
 
@@ -23,8 +23,6 @@ const PATIENCE: Duration = Duration::from_secs(5);
 
 /// The same where changes wait for the answer, so that a node that hangs delays it little.
 const SHORT_PATIENCE: Duration = Duration::from_secs(1);
-
-const FOLLOW_EVERY: Duration = Duration::from_secs(2);
 
 pub(super) struct Nodes {
     source: Client,
@@ -185,7 +183,7 @@ impl Nodes {
         shared(&self.source_disks_quickly, since, self.read_source(SHORT_PATIENCE)).await
     }
 
-    /// Keeps reading the source's disks while no other task does, as without a majority. A node that joins must be seen with its first disk.
+    /// Keeps reading the source's disks while no other task does, as without a majority.
     pub(super) async fn follow_source(self: Arc<Self>) {
         loop {
             let since = Instant::now();
