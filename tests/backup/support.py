@@ -20,6 +20,13 @@ class Cluster(Site):
     def doc(self, *words, **options):
         return json.loads(self.kv(*words, "--json", **options))
 
+    def spawn(self, *words, **options):
+        process = super().spawn(*words, **options)
+        if "mirror" in words:
+            # After SIGTERM, it would wait a minute for the nodes that the test has stopped.
+            self.callback(process.kill)
+        return process
+
     def connect(self):
         return self.enter_context(kvorum.connect(*self.ready["endpoints"], deadline=30))
 
