@@ -979,7 +979,9 @@ def test_the_advice_on_damaged_backups_works(cluster):
         site.kv("put", "key", value)
         site.kv("backup", "create", "repo", "--full")
     (site.dir / "repo/manifests/2").unlink()
-    assert b"--keep-full 1" in site.run(KV, "backup", "prune", "repo", "--keep-full", 3, exits=7).stderr
+    pruning = site.run(KV, "backup", "prune", "repo", "--keep-full", 2, "--json")
+    assert b"backup 2 stays, but does not count" in pruning.stderr
+    assert json.loads(pruning.stdout)["kept"] == [1, 2, 3]
     next(site.dir.glob("repo/3/*/data-*")).write_bytes(b"damaged")
     assert b"Intact" not in site.run(KV, "backup", "verify", "repo", "--backup", "latest", exits=7).stderr
     assert b"Intact: 1." in site.run(KV, "backup", "verify", "repo", exits=7).stderr
@@ -1427,6 +1429,75 @@ def test_no_backup_builds_on_a_shortened_file(cluster, pattern):
     os.truncate(next(site.dir.glob(pattern)), 20)
     assert site.doc("backup", "create", "repo", "--no-verify")["kind"] == "full"
     site.kv("backup", "verify", "repo", "--backup", "latest")
+
+
+@pytest.mark.parametrize("pattern", ["repo/1/*/keys-*", "repo/1/*/parts-*", "repo/manifests/1", "repo/manifests/2"])
+def test_a_damaged_list_stops_only_the_backup_of_an_emptied_cluster(cluster, pattern):
+    site = cluster(1)
+    site.put_losable("film")
+    site.load("default", [f"k{n}" for n in range(20)])
+    for _ in range(2):
+        site.kv("backup", "create", "repo")
+    os.truncate(next(site.dir.glob(pattern)), 20)
+    shutil.copytree(site.dir / "repo", site.dir / "copy")
+    assert site.doc("backup", "create", "repo")["kind"] == "full"
+    site.kv("backup", "verify", "repo", "--backup", "latest")
+    assert site.doc("backup", "create", "repo")["kind"] == "incremental"
+
+    for n in range(20):
+        site.kv("delete", f"k{n}")
+    assert b"may have lost keys" in site.run(KV, "backup", "create", "copy", exits=7).stderr
+    assert not (site.dir / "copy/manifests/3").exists()
+
+
+@pytest.mark.parametrize("pattern", ["repo/1/*/keys-*", "repo/manifests/1"])
+def test_damage_of_the_only_backup_does_not_stop_that_of_expiring_keys(cluster, pattern):
+    site = cluster(1)
+    site.kv("put", "session", "open", "--ttl", "9m")
+    site.kv("backup", "create", "repo")
+    os.truncate(next(site.dir.glob(pattern)), 20)
+    assert site.doc("backup", "create", "repo")["keys"] == 1
+
+
+def test_a_prune_removes_half_written_files_of_an_unfinished_backup_after_its_checks(cluster):
+    site = cluster(1)
+    site.put_losable("film")
+    for _ in range(3):
+        site.kv("backup", "create", "repo", "--full", "--no-reuse")
+    for file in "manifests/3", "completed/3":
+        (site.dir / "repo" / file).unlink()
+    part = next(site.dir.glob("repo/3/parts/*/*"))
+    part = part.rename(f"{part}#1")
+    (site.dir / "repo/3/Thumbs.db").touch()
+    os.truncate(next(site.dir.glob("repo/2/*/data-*")), 20)
+    prune = "backup", "prune", "repo", "--unfinished", "--keep-full"
+    site.kv(*prune, 1, exits=7)
+    assert part.exists()
+    assert site.doc(*prune, 2)["bytes"] > 2 * MIB
+    assert [it.name for it in site.dir.glob("repo/3/*")] == ["Thumbs.db"]
+
+
+def test_a_bucket_with_five_replicas_is_backed_up_without_the_owners_of_its_configuration(cluster):
+    site = cluster(5)
+    site.kv("bucket", "create", "wide", "--rule", "consensus", "--n", 5)
+    s3, rules = site.s3(), [{"ID": "old", "Status": "Enabled", "Filter": {"Prefix": "a"}, "Expiration": {"Days": 9}}]
+    s3.put_bucket_lifecycle_configuration(Bucket="wide", LifecycleConfiguration={"Rules": rules})
+    backup = "backup", "create", "repo", "--bucket", "wide", "--timeout", "1s"
+    site.eventually(*backup)
+    site.kv("put", "new", "value", "-b", "wide")
+    (key,) = site.kv("list", "-b", "s3_state", "bucket").decode().split()
+    owners = [it["name"] for it in site.doc("ring", "where", key, "-b", "s3_state")["owners"]]
+    site.kill(owners[:2])
+    site.eventually(*backup, exits=7)
+    assert b"has the S3 configuration" in site.run(KV, "backup", "prune", "repo", "--keep-full", 1).stderr
+
+    for name in owners[:2]:
+        site.start_node(name)
+    site.eventually("delete", "new", "-b", "wide")
+    site.eventually("restore", "repo", "--existing", "replace", exits=7)
+    site.kv("restore", "repo", "--existing", "replace", "--prefix", "new")
+    assert site.kv("get", "new", "-b", "wide") == b"value"
+    assert site.s3().get_bucket_lifecycle_configuration(Bucket="wide")["Rules"] == rules
 
 
 def test_a_restore_warns_of_the_lifecycle_rules_that_it_brings_back(cluster):

@@ -334,14 +334,18 @@ def test_fixed_credentials_that_have_expired_are_not_tried_again(site, store):
     assert b"ExpiredToken" in site.run(KV, "backup", "create", "s3://backups/kv", exits=3).stderr
 
 
-def test_a_prune_names_the_files_of_an_unfinished_backup(site, store):
+def test_a_prune_removes_the_files_of_an_unfinished_backup_only_on_request(site, store):
     prune = KV, "backup", "prune", "s3://backups/kv", "--keep-full", 1
     site.kv("backup", "create", "s3://backups/kv")
     store.files = {path: body for path, body in store.files.items() if "kv/1/" in path}
     assert b"s3://backups/kv/1 has" in site.run(*prune, exits=1).stderr
+    site.run(*prune, "--unfinished", "--dry-run")
+    assert json.loads(site.run(*prune, "--unfinished", "--json").stdout)["files"] > 0
+    assert not store.files
     # The folder is another repository.
     site.kv("backup", "create", "s3://backups/kv/1")
-    assert b"unfinished" not in site.run(*prune, exits=1).stderr
+    assert b"unfinished" not in site.run(*prune, "--unfinished", exits=1).stderr
+    site.kv("backup", "verify", "s3://backups/kv/1")
 
 
 @pytest.mark.parametrize("answer", [(400, EXPIRED_TOKEN), (403, b"<Error><Code>InvalidAccessKeyId</Code></Error>")])
@@ -519,7 +523,7 @@ def test_a_backup_does_not_skip_the_checks_of_a_manifest_that_reads_as_damaged_a
     manifest = next(body for path, body in store.files.items() if path.endswith("manifests/1"))
     answers = [(200, b"x" + manifest[1:])] * 2
     store.fault = lambda _, path: answers.pop() if answers and path.endswith("manifests/1") else None
-    site.kv("backup", "create", "s3://backups/kv", "--prefix", "another-scope", exits=7)
+    site.kv("backup", "create", "s3://backups/kv", "--prefix", "another-scope", exits=2)
 
 
 def test_a_store_may_list_only_its_first_page(site, store):

@@ -153,6 +153,10 @@ impl Failure {
         self.code
     }
 
+    pub(crate) fn has_detail(&self, name: &str) -> bool {
+        self.details.contains_key(name)
+    }
+
     pub(crate) fn message(&self) -> &str {
         &self.message
     }

@@ -71,7 +71,7 @@ pub(super) struct SavedBucket {
     /// Empty if the bucket has none. `None` if that is unknown.
     #[serde(with = "encoded")]
     pub(super) s3_configuration: Option<Bytes>,
-    /// The configuration was corrupt. The saved one is the previous backup's, without its ACL and lifecycle rules.
+    /// The configuration could not be read. The saved one is the previous backup's, without its ACL and lifecycle rules.
     #[serde(default)]
     pub(super) is_configuration_left_out: bool,
     /// In key order.

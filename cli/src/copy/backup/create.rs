@@ -24,7 +24,7 @@ use crate::copy::backup::location::Location;
 use crate::copy::backup::loss_check::{LossCheck, Survivors};
 use crate::copy::backup::repository::Repository;
 use crate::copy::backup::source::{Read, Reuse, Source, Stored};
-use crate::copy::disks::Disks;
+use crate::copy::disks::{Disks, OwnerDisks};
 use crate::copy::planted::Planted;
 use crate::copy::scan::{ABSENT, Batch, KeyRange, lower, retry};
 use crate::copy::write::target::needs_versioning;
@@ -88,40 +88,56 @@ pub(super) async fn run(options: &CreateArguments, output: Output) -> Outcome<()
     let patience = deadline(&options.connection);
     let (found, client) =
         find_and_connect(&options.connection, output, |it| it.deadline(patience)).await?;
+    let has_token = found.token.is_some();
+    match attempt(&client, has_token, options, None, output).await {
+        Err(damage) if Repository::is_damaged(&damage) && !options.no_reuse => {
+            output.warn(&format!(
+                "{}. Trying a full backup that needs no earlier file. Run kv backup verify.",
+                damage.message()
+            ));
+            attempt(&client, has_token, options, Some(&damage), output).await
+        }
+        result => result,
+    }
+}
+
+/// After `damage` in the repository, this uses nothing of the earlier backups but the newest manifest that is readable.
+async fn attempt(
+    client: &Client,
+    has_token: bool,
+    options: &CreateArguments,
+    damage: Option<&Failure>,
+    output: Output,
+) -> Outcome<()> {
+    let uses_chain = !options.no_reuse && damage.is_none();
     let repository = options.location.create(output).await?;
-    let scope = options.scope(&client);
+    let scope = options.scope(client);
     let numbers = repository.numbers().await?;
     let number = numbers.last().map_or(1, |newest| newest + 1);
-    let last_readable = check_scope(&repository, &numbers, &scope, options).await;
+    let last_readable = check_scope(&repository, &numbers, &scope, uses_chain).await;
     let last_readable = unless_overtaken(&repository, number, last_readable).await?;
-    let previous = previous(&repository, number - 1, options, output).await;
+    let previous = previous(&repository, if uses_chain { number - 1 } else { 0 }, output).await;
     let (chain, is_shortened) = unless_overtaken(&repository, number, previous).await?;
     repository.warn_of_other_owner(number - 1, output);
     repository.close_folders(number)?;
-    let buckets = chosen_buckets(&client, options, number).await?;
+    let buckets = chosen_buckets(client, options, number).await?;
     // That has waited for a majority of the nodes, which know the time.
     client.confirm_time().await;
     let began_ms = client.time_ms();
-    match chain.manifests.first() {
-        Some(previous) => check_source(&client, &buckets, previous, output).await?,
+    match last_readable.as_ref().filter(|_| !options.no_reuse) {
+        Some(previous) => check_source(client, &buckets, previous, output).await?,
         None => repository.check_can_commit().await?,
     }
-    let statuses = statuses(&client, options.connection.timeout).await;
-    let disks = Disks::of(&client, &statuses).of_owners();
-    for node in nodes_with_unseen_writes(&client, &statuses) {
-        output.warn(&format!(
-            "{node}. Writes that it has not passed on may be only in the next backup."
-        ));
-    }
-    if options.buckets.is_empty() && found.token.is_some() && !output.is_json() {
+    let disks = read_disks(client, options, output).await;
+    if options.buckets.is_empty() && has_token && !output.is_json() {
         name_buckets(&buckets, output);
     }
 
     let mut backup = Backup::new(chain, number, is_shortened, options, output);
     let saving = async {
-        let saved = backup.save_all(&client, buckets, &scope.prefix, options).await?;
+        let saved = backup.save_all(client, buckets, &scope.prefix, options).await?;
         let follows_loss = match &last_readable {
-            Some(previous) => backup.loss_check(&client, options).run(previous).await?,
+            Some(previous) => backup.loss_check(client, options, damage).run(previous).await?,
             None => warn_if_uncompared(number, output),
         };
         repository.check_written(number).await?;
@@ -144,7 +160,7 @@ pub(super) async fn run(options: &CreateArguments, output: Output) -> Outcome<()
         base_began_ms: base.map(|it| it.began_ms),
         began_ms,
         ended_ms: client.time_ms(),
-        members: members(&client),
+        members: members(client),
         disks,
         follows_loss,
         counts,
@@ -153,8 +169,19 @@ pub(super) async fn run(options: &CreateArguments, output: Output) -> Outcome<()
     };
     let manifest = unless_overtaken(&repository, number, measured(manifest, chain).await).await?;
     commit(&repository, &manifest, output).await?;
-    warn_of_same_cluster(&client, &options.location, number, output).await;
+    warn_of_same_cluster(client, &options.location, number, output).await;
     report(&manifest, worst, progress, output)
+}
+
+/// Also warns of the nodes whose writes the backup may miss.
+async fn read_disks(client: &Client, options: &CreateArguments, output: Output) -> OwnerDisks {
+    let statuses = statuses(client, options.connection.timeout).await;
+    for node in nodes_with_unseen_writes(client, &statuses) {
+        output.warn(&format!(
+            "{node}. Writes that it has not passed on may be only in the next backup."
+        ));
+    }
+    Disks::of(client, &statuses).of_owners()
 }
 
 /// For a backup without a readable predecessor. Returns whether there are earlier ones, which may have what the cluster has lost since.
@@ -234,6 +261,13 @@ fn report(
         output.report(&manifest.document())?;
     }
     let Some(code) = worst else { return Ok(()) };
+    if manifest.buckets.iter().all(|it| it.left_out.is_empty()) {
+        let count = units::plural(manifest.left_out() as u64, "S3 configuration");
+        let message =
+            format!("Backup {number} is complete except for {count} that could not be read.");
+        return Err(Failure::new(code, message)
+            .advise("A restore of it sets no ACL or lifecycle rule for such a bucket. Make another backup when kv status is healthy."));
+    }
     let count = units::plural(manifest.left_out() as u64, "key");
     let message =
         format!("Backup {number} is complete except for {count} that could not be read in full.");
@@ -247,12 +281,12 @@ async fn check_scope(
     repository: &Repository,
     numbers: &[u64],
     scope: &Scope,
-    options: &CreateArguments,
+    uses_chain: bool,
 ) -> Outcome<Option<Manifest>> {
     for number in numbers.iter().rev() {
         let manifest = match Manifest::read(repository, *number).await {
             // Any other backup needs the newest manifest, and must not skip its checks if a second read succeeds.
-            Err(failure) if failure.code() == ExitCode::Damaged && options.no_reuse => continue,
+            Err(failure) if failure.code() == ExitCode::Damaged && !uses_chain => continue,
             manifest => manifest?,
         };
         if manifest.scope == *scope {
@@ -279,13 +313,8 @@ async fn check_scope(
 }
 
 /// The chain that the backup after `newest` may use, and whether its files have become shorter.
-async fn previous(
-    repository: &Repository,
-    newest: u64,
-    options: &CreateArguments,
-    output: Output,
-) -> Outcome<(Chain, bool)> {
-    let chain = Chain::read(repository, if options.no_reuse { 0 } else { newest }).await?;
+async fn previous(repository: &Repository, newest: u64, output: Output) -> Outcome<(Chain, bool)> {
+    let chain = Chain::read(repository, newest).await?;
     let is_shortened = match chain.stored_bytes().await {
         Ok(bytes) => chain.manifests.first().is_some_and(|it| bytes < it.chain_bytes),
         // A full backup stores a missing or empty part again.
@@ -464,10 +493,16 @@ impl Backup {
         Ok(saved)
     }
 
-    fn loss_check<'a>(&'a self, client: &'a Client, options: &CreateArguments) -> LossCheck<'a> {
+    fn loss_check<'a>(
+        &'a self,
+        client: &'a Client,
+        options: &CreateArguments,
+        damage: Option<&'a Failure>,
+    ) -> LossCheck<'a> {
         LossCheck {
             client,
             chain: &self.chain,
+            damage,
             keys: self.counts.keys,
             survivors: self.survivors,
             allows_new_cluster: options.no_reuse,
@@ -504,8 +539,10 @@ impl Backup {
                 self.output.warn(&format!("this backup lacks any S3 configuration of bucket {name}, because the access token does not cover s3_state."));
                 None
             }
-            Err(failure) if failure.code() == ExitCode::Damaged => {
+            // It has three replicas, so a bucket with more can be readable without it.
+            Err(failure) if matches!(failure.code(), ExitCode::Damaged | ExitCode::Unavailable) => {
                 self.output.warn(&format!("left out an S3 configuration. {failure}"));
+                // A service repeats the command after the exit codes of an outage, and would make a backup each time.
                 self.worst = Some(ExitCode::Damaged);
                 // Its ACL and lifecycle rules may have been removed since, and would then publish or expire newer keys.
                 previous.map(|previous| kvorum_s3::interim_configuration(&[], &previous))

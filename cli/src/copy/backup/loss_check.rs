@@ -72,8 +72,10 @@ impl Survivors {
 /// Judges a backup whose files are written, before its manifest is.
 pub(super) struct LossCheck<'a> {
     pub(super) client: &'a Client,
-    /// The chain of the previous backup. It is empty with `--no-reuse`.
+    /// The chain of the previous backup. It is empty with `--no-reuse`, and after `damage`.
     pub(super) chain: &'a Chain,
+    /// Why the previous backup's keys cannot be read.
+    pub(super) damage: Option<&'a Failure>,
     /// All keys of the new backup.
     pub(super) keys: u64,
     pub(super) survivors: Survivors,
@@ -99,6 +101,7 @@ impl LossCheck<'_> {
         let losses = Vec::from_iter(copies.map(|it| disks.loss_since(&previous.disks, it)));
         let may_be_lost = losses.contains(&Loss::Possible);
         self.check_missing_keys(may_be_lost).await?;
+        let may_be_emptied = self.check_number_of_keys(previous)?;
         let is_unknown = losses.contains(&Loss::Unknown);
         if may_be_lost {
             self.output.warn(&format!(
@@ -112,7 +115,7 @@ impl LossCheck<'_> {
                  kv backup prune keeps that backup until you give --accept-loss."
             ));
         }
-        Ok(may_be_lost || is_unknown)
+        Ok(may_be_lost || is_unknown || may_be_emptied)
     }
 
     /// Returns whether keys may be lost. A restore gives every value a new digest, so the keys of the `previous` backup cannot be compared.
@@ -127,6 +130,28 @@ impl LossCheck<'_> {
              and --existing replace also overwrites the others."
         ));
         true
+    }
+
+    /// After damage, only the number of the `previous` keys is known. Fails if most are gone, and returns whether they may be.
+    fn check_number_of_keys(&self, previous: &Manifest) -> Outcome<bool> {
+        let Some(damage) = self.damage else { return Ok(false) };
+        let (number, before) = (previous.number, previous.counts.keys);
+        let had = format!("backup {number} has {}", units::plural(before, "key"));
+        if self.keys * 2 < before {
+            return Err(damage.clone().advise(format!(
+                "No backup was made, because the cluster may have lost keys: {had}, and the cluster has {}.",
+                units::count(self.keys)
+            )));
+        }
+        let with_values = self.keys.saturating_sub(self.survivors.marker_keys);
+        let may_be_emptied = with_values * 2 < before;
+        if may_be_emptied {
+            self.output.warn(&format!(
+                "{had}, but only {} have more than delete markers now. kv backup prune keeps that backup until you give --accept-loss.",
+                units::count(with_values)
+            ));
+        }
+        Ok(may_be_emptied)
     }
 
     /// Refuses the backup of a cluster that has lost its data. It would become the default for a restore, and a prune would prefer it.

@@ -1,6 +1,6 @@
 //! `kv backup prune`: removes the oldest backups, but never the last copy of a value that the cluster has lost.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use clap::Args;
@@ -12,7 +12,7 @@ use serde_json::json;
 use crate::copy::backup::chain::{Chain, Manifest};
 use crate::copy::backup::location::Location;
 use crate::copy::backup::maintain::check;
-use crate::copy::backup::repository::{Repository, backup_of};
+use crate::copy::backup::repository::{Repository, backup_of, is_half_written};
 use crate::copy::planted::Planted;
 use crate::copy::write::target::{may_be_archived, needs_versioning};
 use crate::terminal::encoding::key_text;
@@ -41,22 +41,57 @@ pub(crate) struct PruneArguments {
     /// Also remove a backup after which the cluster may have lost writes with its disks
     #[arg(long)]
     accept_loss: bool,
+    /// Also remove the files of an unfinished backup; no backup may be running
+    #[arg(long)]
+    unfinished: bool,
+}
+
+#[derive(Default)]
+struct Pruned {
+    /// The numbers of the backups that are removed.
+    pruned: Vec<u64>,
+    kept: Vec<u64>,
+    /// The removed files, with their sizes.
+    files: BTreeMap<String, u64>,
 }
 
 pub(super) async fn run(options: &PruneArguments, output: Output) -> Outcome<()> {
-    let &PruneArguments { keep_full, dry_run, no_verify, .. } = options;
     let repository = &options.location.open(output).await?;
-    warn_of_unfinished_backup(repository, output).await?;
-    let mut pruned = repository.existing().await?;
+    let numbers = repository.numbers().await?;
+    let next = numbers.last().map_or(1, |newest| newest + 1);
+    let unfinished = unfinished_files(repository, next, options, output).await?;
+    if numbers.is_empty() && unfinished.is_empty() {
+        return Err(repository.without_backup());
+    }
+    let mut pruned = Pruned::default();
+    if !numbers.is_empty() {
+        pruned = prune_old(repository, numbers, options, output).await?;
+    }
+    if !unfinished.is_empty() {
+        remove_unfinished(repository, next, &unfinished, options.dry_run, output).await?;
+    }
+    if output.is_json() {
+        let Pruned { pruned, kept, mut files } = pruned;
+        files.extend(unfinished);
+        let bytes: u64 = files.values().sum();
+        output.json(&json!({ "pruned": pruned, "kept": kept, "files": files.len(), "bytes": bytes, "dry_run": options.dry_run }))?;
+    }
+    Ok(())
+}
+
+async fn prune_old(
+    repository: &Repository,
+    numbers: Vec<u64>,
+    options: &PruneArguments,
+    output: Output,
+) -> Outcome<Pruned> {
+    let &PruneArguments { keep_full, dry_run, no_verify, .. } = options;
+    let mut pruned = numbers;
     let newest = pruned[pruned.len() - 1];
     if !dry_run {
         repository.warn_of_other_owner(newest, output);
     }
-    let mut last_copies = with_last_copies(repository, &pruned, output).await?;
-    last_copies.extend(with_last_configurations(repository, &pruned, output).await?);
-    if !options.accept_loss {
-        last_copies.extend(oldest_before_loss(repository, &pruned, output).await?);
-    }
+    let last_copies = staying_for_losses(repository, &pruned, options, output).await?;
     let mut files = repository.list_backups().await?;
     let mut needed = BTreeSet::new();
     let mut kept = Vec::new();
@@ -66,17 +101,24 @@ pub(super) async fn run(options: &PruneArguments, output: Output) -> Outcome<()>
         if chains >= keep_full && !stays_for_loss {
             break;
         }
-        // Nothing is removed unless the backups that stay have all their files.
         let checked = async {
             let chain = Chain::read(repository, last).await?;
             needed.extend(chain.check_files(&files).await?);
             Ok(chain)
         };
-        let chain = repository.unless_pruned(last, checked.await).await;
-        let chain = chain.map_err(|failure| advise_on_kept(failure, chains, stays_for_loss))?;
-        let of_chain = pruned.split_off(pruned.len().saturating_sub(chain.manifests.len()));
-        kept = [of_chain, kept].concat();
-        chains += 1;
+        let backups = match repository.unless_pruned(last, checked.await).await {
+            Ok(chain) => {
+                chains += 1;
+                chain.manifests.len()
+            }
+            Err(failure) => {
+                pass_over_damaged(failure, last, chains, stays_for_loss, output)?;
+                // The parts that it has reused stay with the backup before it.
+                needed.extend(files.keys().filter(|it| backup_of(it) == Some(last)).cloned());
+                1
+            }
+        };
+        kept = [pruned.split_off(pruned.len().saturating_sub(backups)), kept].concat();
     }
     if !pruned.is_empty() && !dry_run && !no_verify {
         verify(repository, newest, &last_copies, output).await?;
@@ -110,26 +152,56 @@ pub(super) async fn run(options: &PruneArguments, output: Output) -> Outcome<()>
         units::bytes(bytes),
         kept[0]
     ));
-    if output.is_json() {
-        output.json(&json!({ "pruned": pruned, "kept": kept, "files": files.len(), "bytes": bytes, "dry_run": dry_run }))?;
-    }
-    Ok(())
+    Ok(Pruned { pruned, kept, files })
 }
 
-/// Says how to free the space of a failed run. A prune cannot tell it from a running one, which relies on those files.
-async fn warn_of_unfinished_backup(repository: &Repository, output: Output) -> Outcome<()> {
-    let next = repository.numbers().await?.last().map_or(1, |newest| newest + 1);
-    let files = repository.list(&next.to_string()).await?;
-    let bytes = files.values().sum();
+/// The files to remove of the backup that has no manifest yet. That needs `--unfinished`, because a prune cannot tell a failed run from a
+/// running one.
+async fn unfinished_files(
+    repository: &Repository,
+    number: u64,
+    options: &PruneArguments,
+    output: Output,
+) -> Outcome<BTreeMap<String, u64>> {
+    let mut files = repository.list(&number.to_string()).await?;
     // A mistyped path may lead to a folder with that name that has other contents, such as a whole repository.
-    let is_of_backup = files.keys().all(|file| backup_of(file).is_some());
-    if bytes > 0 && is_of_backup {
-        output.warn(&format!(
-            "{}/{next} has {} of an unfinished backup, which the next run reuses. To free that space instead, make sure that no backup is running and that kv backup ls does not list {next}, and delete that folder.",
-            repository.name,
-            units::bytes(bytes)
-        ));
+    files.retain(|file, _| backup_of(file).is_some());
+    files.append(&mut repository.half_written(number));
+    if options.unfinished || files.is_empty() {
+        return Ok(files);
     }
+    output.warn(&format!(
+        "{}/{number} has {} of an unfinished backup, which the next run reuses. To free that space instead, make sure that no backup is running, and add --unfinished.",
+        repository.name,
+        units::bytes(files.values().sum())
+    ));
+    Ok(BTreeMap::new())
+}
+
+/// If the backup is running after all, it notices the removal when it checks its files, just before it writes its manifest.
+async fn remove_unfinished(
+    repository: &Repository,
+    number: u64,
+    files: &BTreeMap<String, u64>,
+    dry_run: bool,
+    output: Output,
+) -> Outcome<()> {
+    let check_is_unfinished = async |advice: &str| {
+        if !repository.has_manifest(number).await? {
+            return Ok(());
+        }
+        let message = format!("backup {number} was running, and has ended meanwhile");
+        Err(Failure::new(ExitCode::Unknown, message).advise(advice))
+    };
+    let step =
+        Step::begin(output, if dry_run { "Would remove" } else { "Removing" }, files.len() as u64);
+    if !dry_run {
+        check_is_unfinished("None of its files was removed.").await?;
+        remove(repository, files.keys().filter(|file| !is_half_written(file)), &step).await?;
+        repository.remove_leftovers(number);
+        check_is_unfinished("It may lack files. Run kv backup create --full --no-reuse.").await?;
+    }
+    step.end(&format!("{} of the unfinished backup {number}", units::bytes(files.values().sum())));
     Ok(())
 }
 
@@ -138,21 +210,29 @@ fn partly_applied(failure: Failure) -> Failure {
     failure.after_change("The old backups are pruned, but some of their files are left. Allow their listing and removal, and run this again.")
 }
 
-/// Advises on the failure to check a backup that would stay, after this number of newer chains.
-fn advise_on_kept(failure: Failure, newer_chains: u32, stays_for_loss: bool) -> Failure {
+/// Handles the failure to check a backup that stays. A damaged one does not count, unless it is the newest or cannot be replaced.
+fn pass_over_damaged(
+    failure: Failure,
+    number: u64,
+    newer_chains: u32,
+    stays_for_loss: bool,
+    output: Output,
+) -> Outcome<()> {
     if newer_chains == 0 || failure.code() != ExitCode::Damaged {
-        failure
-    } else if stays_for_loss {
-        failure
+        return Err(failure);
+    }
+    if stays_for_loss {
+        return Err(failure
             .advise_only(
                 "Nothing was removed: that backup must stay because of what the cluster has lost.",
             )
-            .advise(AFTER_LOSS_ADVICE)
-    } else {
-        failure.advise_only(format!(
-            "Nothing was removed. --keep-full {newer_chains} keeps only the newer, complete backups."
-        ))
+            .advise(AFTER_LOSS_ADVICE));
     }
+    output.warn(&format!(
+        "backup {number} stays, but does not count for --keep-full: {}.",
+        failure.message()
+    ));
+    Ok(())
 }
 
 /// Reads the backups that replace the pruned ones: the newest, and those that have what it lacks.
@@ -175,7 +255,6 @@ async fn verify(
     Ok(())
 }
 
-/// Removes these files, and then what killed runs have left of the backups up to `newest`.
 async fn remove(
     repository: &Repository,
     files: impl Iterator<Item = &String>,
@@ -187,6 +266,21 @@ async fn remove(
         step.advance(1);
     }
     Ok(())
+}
+
+/// The backups that may have the last copy of what the cluster has lost.
+async fn staying_for_losses(
+    repository: &Repository,
+    numbers: &[u64],
+    options: &PruneArguments,
+    output: Output,
+) -> Outcome<BTreeSet<u64>> {
+    let mut staying = with_last_copies(repository, numbers, output).await?;
+    staying.extend(with_last_configurations(repository, numbers, output).await?);
+    if !options.accept_loss {
+        staying.extend(oldest_before_loss(repository, numbers, output).await?);
+    }
+    Ok(staying)
 }
 
 /// The oldest backup that must stay, because the cluster may have lost writes before the next one.

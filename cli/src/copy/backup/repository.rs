@@ -138,6 +138,11 @@ impl Repository {
             .advise("kv backup verify shows which backups are intact. kv backup create --full --no-reuse makes a new one that needs no old file.")
     }
 
+    /// Whether [`Repository::damaged`] has made this failure. The cluster's damage has the same exit code.
+    pub(super) fn is_damaged(failure: &Failure) -> bool {
+        failure.code() == ExitCode::Damaged && failure.has_detail("file")
+    }
+
     fn failure(&self, doing: &str, file: &str, error: &Error) -> Failure {
         let code = match error {
             Error::PermissionDenied { .. } | Error::Unauthenticated { .. } => ExitCode::Refused,
@@ -620,10 +625,14 @@ impl Repository {
     pub(super) async fn existing(&self) -> Outcome<Vec<u64>> {
         let numbers = self.numbers().await?;
         if numbers.is_empty() {
-            return Err(Failure::new(ExitCode::NotFound, format!("{} has no backup", self.name))
-                .advise("kv backup ls lists the backups that are complete and not pruned."));
+            return Err(self.without_backup());
         }
         Ok(numbers)
+    }
+
+    pub(super) fn without_backup(&self) -> Failure {
+        Failure::new(ExitCode::NotFound, format!("{} has no backup", self.name))
+            .advise("kv backup ls lists the backups that are complete and not pruned.")
     }
 
     /// Whether a prune has removed this backup, perhaps while it was being read.
@@ -686,24 +695,50 @@ impl Repository {
         }
     }
 
-    /// In a directory, removes a finished backup's empty folders, and the half-written files of killed runs, which no listing shows.
-    pub(super) fn remove_leftovers(&self, number: u64) {
-        fn clean(root: &Path, folder: &str) {
-            for entry in fs::read_dir(root.join(folder)).into_iter().flatten().flatten() {
-                let file = format!("{folder}/{}", entry.file_name().display());
-                if entry.file_type().is_ok_and(|it| it.is_dir()) {
-                    clean(root, &file);
-                } else if file.split_once('#').is_some_and(|(name, _)| backup_of(name).is_some()) {
-                    let _ = fs::remove_file(entry.path());
-                }
-            }
-            // This fails unless it is empty.
-            let _ = fs::remove_dir(root.join(folder));
-        }
+    /// In a directory, the half-written files of a backup's killed runs, with their sizes. No listing shows them.
+    pub(super) fn half_written(&self, number: u64) -> BTreeMap<String, u64> {
+        let mut files = BTreeMap::new();
         if let Some(root) = &self.directory {
-            clean(root, &number.to_string());
+            walk(root, &number.to_string(), &mut |name| {
+                if is_half_written(name) {
+                    files.insert(
+                        name.to_owned(),
+                        fs::metadata(root.join(name)).map_or(0, |it| it.len()),
+                    );
+                }
+            });
+        }
+        files
+    }
+
+    /// In a directory, removes a backup's half-written files and empty folders.
+    pub(super) fn remove_leftovers(&self, number: u64) {
+        let Some(root) = &self.directory else { return };
+        walk(root, &number.to_string(), &mut |name| {
+            let _ = match is_half_written(name) {
+                true => fs::remove_file(root.join(name)),
+                // This fails unless it is an empty folder.
+                false => fs::remove_dir(root.join(name)),
+            };
+        });
+    }
+}
+
+pub(super) fn is_half_written(file: &str) -> bool {
+    file.split_once('#').is_some_and(|(name, _)| backup_of(name).is_some())
+}
+
+/// Visits everything in a folder that can be listed, and then the folder.
+fn walk(root: &Path, folder: &str, visit: &mut dyn FnMut(&str)) {
+    for entry in fs::read_dir(root.join(folder)).into_iter().flatten().flatten() {
+        let name = format!("{folder}/{}", entry.file_name().display());
+        if entry.file_type().is_ok_and(|it| it.is_dir()) {
+            walk(root, &name, visit);
+        } else {
+            visit(&name);
         }
     }
+    visit(folder);
 }
 
 /// The failure to read back a file that the store has accepted.

@@ -85,6 +85,9 @@ struct Tally {
     expired: u64,
     /// The keys that the backup could not read in full.
     left_out: u64,
+    /// The S3 configurations among them.
+    #[serde(skip)]
+    left_out_configurations: u64,
     /// The keys whose history an interrupted copy has left incomplete, and `keep` could not complete.
     #[serde(skip)]
     with_gap: u64,
@@ -125,6 +128,14 @@ pub(crate) async fn run(options: &RestoreArguments, output: Output) -> Outcome<E
     let mut tally = Tally { backup, ..Tally::default() };
     let mut targets = Vec::new();
     for (saved, found) in chosen.iter().zip(found) {
+        if saved.is_configuration_left_out && restore.takes_configuration(found.is_none()) {
+            tally.left_out += 1;
+            tally.left_out_configurations += 1;
+            output.warn(&format!(
+                "this backup could not read the S3 configuration of bucket {}. Check its ACL and lifecycle rules.",
+                saved.bucket.name
+            ));
+        }
         match restore.prepare(saved, found).await {
             // The target's S3 configuration is corrupt, which concerns only this bucket.
             Err(failure) if failure.code() == ExitCode::Damaged => tally.failures.push(failure),
@@ -137,13 +148,6 @@ pub(crate) async fn run(options: &RestoreArguments, output: Output) -> Outcome<E
     let target_buckets = Vec::from_iter(targets.iter().map(|(_, (target, _))| target.clone()));
     for (saved, (target, postponed)) in targets {
         tally.left_out += restore.left_out(saved).count() as u64;
-        if saved.is_configuration_left_out && options.into.is_none() {
-            tally.left_out += 1;
-            output.warn(&format!(
-                "this backup could not read the S3 configuration of bucket {}. Check it, and set its ACL and lifecycle rules again.",
-                target.name
-            ));
-        }
         let earlier_failures = tally.failures.len();
         let mut written = restore.write(saved, &target, &mut progress, &mut tally).await;
         if written.is_ok() {
@@ -274,6 +278,11 @@ impl Restore<'_> {
     /// Whether the bucket's settings are restored too.
     fn replaces_bucket(&self) -> bool {
         self.prefix.is_empty() && matches!(self.options.existing, None | Some(Existing::Replace))
+    }
+
+    /// Whether its S3 configuration is. A copy with `--into` must not become public, or expire its objects.
+    fn takes_configuration(&self, is_new: bool) -> bool {
+        (is_new || self.replaces_bucket()) && self.options.into.is_none()
     }
 
     async fn check_target(&self, saved: &SavedBucket) -> Outcome<Option<Bucket>> {
@@ -415,8 +424,9 @@ impl Restore<'_> {
             }
             return Ok(None);
         };
-        // A copy with `--into` must not become public, or expire its objects.
-        let takes_configuration = (is_new || self.replaces_bucket()) && self.options.into.is_none();
+        // What the backup has instead of a left-out configuration must not replace a whole one.
+        let takes_configuration = self.takes_configuration(is_new)
+            && (found.is_empty() || !saved.is_configuration_left_out);
         let wanted = if takes_configuration { saved.s3_configuration.clone() } else { None };
         if saved
             .s3_configuration
@@ -782,6 +792,11 @@ impl Tally {
         }
         if self.left_out == 0 {
             return Ok(ExitCode::Success);
+        }
+        if self.left_out == self.left_out_configurations {
+            let count = units::plural(self.left_out, "S3 configuration");
+            return Err(Failure::new(ExitCode::Damaged, format!("The restore is complete except for {count} that the backup could not read."))
+                .advise("A bucket that had one has kept it. Otherwise, set its ACL and lifecycle rules again."));
         }
         let count = units::plural(self.left_out, "key");
         Err(Failure::new(ExitCode::Damaged, format!("The restore is complete except for {count} that the backup could not read in full."))
