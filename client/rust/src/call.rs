@@ -223,9 +223,7 @@ impl Shared {
                     Outcome::Silent(node, no_answer)
                 }
             };
-            if may_be_removed(&outcome) || is_ahead_of_cluster(&outcome) {
-                self.doubt_topology();
-            }
+            self.learn_from_failure(&state.call, &outcome, &in_flight);
             if state.retime(&outcome, ended.took) {
                 next = Some(Instant::now());
                 continue;
@@ -238,6 +236,17 @@ impl Shared {
             }
         }
         state.give_up(failed_batch)
+    }
+
+    /// Draws the conclusions from a failed attempt that concern other calls too.
+    fn learn_from_failure(self: &Arc<Self>, call: &Call, outcome: &Outcome, in_flight: &InFlight) {
+        if may_be_removed(outcome) || is_ahead_of_cluster(outcome) {
+            self.doubt_topology();
+        }
+        if call.is_placed && lacks_holders(outcome) {
+            // No hedge for a silent holder can succeed, but its other requests must not keep waiting.
+            in_flight.silent().for_each(|silent| self.nodes(call.purpose).abandon(silent));
+        }
     }
 
     /// Waits until `at`, then connects to the best node that can be reached; `None` when there is none.
@@ -297,8 +306,12 @@ impl Shared {
         }
         let nodes = self.nodes(state.call.purpose);
         let hedge_at = now + nodes.hedging().delay();
-        if !in_flight.is_empty() && !nodes.hedging().spend() {
-            return Some(hedge_at);
+        if !in_flight.is_empty() {
+            let mut hedging = nodes.hedging();
+            hedging.renew(now);
+            if !hedging.spend() {
+                return Some(hedge_at);
+            }
         }
         state.rounds += 1;
         let Some(connection) = connection else {
@@ -875,6 +888,8 @@ pub(crate) struct Hedging {
     slowest: Duration,
     /// Hedges that may be sent, in hundredths.
     budget: u32,
+    /// When an empty budget last got a hedge.
+    renewed_at: Option<Instant>,
 }
 
 impl Hedging {
@@ -885,7 +900,7 @@ impl Hedging {
     const MEMORY: u32 = 64;
 
     pub(crate) fn new() -> Hedging {
-        Hedging { slowest: Duration::ZERO, budget: limits::HEDGES_SAVED * 100 }
+        Hedging { slowest: Duration::ZERO, budget: limits::HEDGES_SAVED * 100, renewed_at: None }
     }
 
     /// How long an attempt may take before another node is asked as well.
@@ -897,6 +912,15 @@ impl Hedging {
     fn note(&mut self, took: Duration) {
         self.slowest = took.max(self.slowest - self.slowest / Hedging::MEMORY);
         self.budget = (self.budget + limits::HEDGE_PERCENT).min(limits::HEDGES_SAVED * 100);
+    }
+
+    /// Gives an empty budget one hedge now and then. If all operations wait for a silent node, no answer would earn one.
+    fn renew(&mut self, now: Instant) {
+        let is_due = self.renewed_at.is_none_or(|at| now >= at + limits::PATIENCE_LONGEST);
+        if self.budget < 100 && is_due {
+            self.budget = 100;
+            self.renewed_at = Some(now);
+        }
     }
 
     /// Takes one hedge from the budget, if it allows one.
@@ -1216,6 +1240,19 @@ mod tests {
             hedging.note(Duration::from_millis(2));
         }
         assert_eq!(hedging.delay(), SILENCE);
+    }
+
+    #[test]
+    fn an_empty_budget_allows_one_hedge_a_second() {
+        let mut hedging = Hedging::new();
+        while hedging.spend() {}
+        let began = tokio::time::Instant::now();
+        let mut hedges = 0;
+        for tenth in 0..50 {
+            hedging.renew(began + Duration::from_millis(100 * tenth));
+            hedges += u32::from(hedging.spend());
+        }
+        assert_eq!(hedges, 5);
     }
 
     #[test]

@@ -664,6 +664,7 @@ class _Operation:
         if left <= 0:
             return None
         another_at = now + cluster.hedging.delay_s
+        cluster.hedging.renew(now)
         if self._in_flight and not cluster.hedging.spend():
             return another_at
         self._rounds += 1
@@ -954,6 +955,7 @@ class Hedging:
     def __init__(self) -> None:
         self._slowest_s = 0.0
         self._budget = HEDGES_SAVED * 100
+        self._renewal_due_s = 0.0
 
     @property
     def delay_s(self) -> float:
@@ -964,6 +966,18 @@ class Hedging:
         """Notes the time of a good answer."""
         self._slowest_s = max(took_s, self._slowest_s * (1 - 1 / 64))
         self._budget = min(self._budget + HEDGE_PERCENT, HEDGES_SAVED * 100)
+
+    def renew(self, now_s: float) -> None:
+        """Gives an empty budget one hedge now and then. If all operations wait for a silent node, no answer would earn one.
+
+        >>> hedging = Hedging()
+        >>> while hedging.spend(): pass
+        >>> [hedging.renew(now_s) or hedging.spend() for now_s in (5.0, 5.5, 6.0)]
+        [True, False, True]
+        """
+        if self._budget < 100 and now_s >= self._renewal_due_s:
+            self._budget = 100
+            self._renewal_due_s = now_s + HEDGE_DELAY_LONGEST_S
 
     def spend(self) -> bool:
         """Takes one hedge from the budget, if it allows one."""
