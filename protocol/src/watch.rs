@@ -35,6 +35,8 @@ pub struct ChangeQueue {
     pending: BTreeMap<Key, u64>,
     /// The pending keys that are not being read, the oldest first.
     ready: VecDeque<Key>,
+    /// Like `ready`, for the keys whose last read has failed.
+    failed: VecDeque<Key>,
     reading: BTreeMap<Key, u64>,
     /// The time of the first gap that no scan has begun after.
     gap_ms: Option<u64>,
@@ -45,8 +47,17 @@ pub struct ChangeQueue {
 impl ChangeQueue {
     /// A queue for which a scan is due. Notices beyond `capacity` keys count as a gap.
     pub fn new(capacity: usize) -> ChangeQueue {
-        let (nodes, pending, ready, reading) = Default::default();
-        ChangeQueue { capacity, nodes, pending, ready, reading, gap_ms: Some(0), scan_ms: None }
+        let (nodes, pending, ready, failed, reading) = Default::default();
+        ChangeQueue {
+            capacity,
+            nodes,
+            pending,
+            ready,
+            failed,
+            reading,
+            gap_ms: Some(0),
+            scan_ms: None,
+        }
     }
 
     /// Sets the nodes to poll. A node that has left may have had unreported changes, so that is a gap.
@@ -101,7 +112,24 @@ impl ChangeQueue {
 
     /// Takes up to `most` keys to read. Each must be passed to [`ChangeQueue::finish`].
     pub fn take(&mut self, most: usize) -> Vec<Key> {
-        let keys = Vec::from_iter(self.ready.drain(..most.min(self.ready.len())));
+        let mut keys = self.take_new(most);
+        keys.extend(self.take_failed(most - keys.len()));
+        keys
+    }
+
+    /// Like [`ChangeQueue::take`], without the keys whose last read has failed.
+    pub fn take_new(&mut self, most: usize) -> Vec<Key> {
+        let keys = self.ready.drain(..most.min(self.ready.len())).collect();
+        self.begin_reads(keys)
+    }
+
+    /// Like [`ChangeQueue::take`], with only those keys. In an outage their reads are many and slow, and must not delay the others.
+    pub fn take_failed(&mut self, most: usize) -> Vec<Key> {
+        let keys = self.failed.drain(..most.min(self.failed.len())).collect();
+        self.begin_reads(keys)
+    }
+
+    fn begin_reads(&mut self, keys: Vec<Key>) -> Vec<Key> {
         self.reading.extend(keys.iter().filter_map(|key| self.pending.remove_entry(key)));
         keys
     }
@@ -120,11 +148,13 @@ impl ChangeQueue {
     /// Ends the read of a key. After a failure, the key is queued again.
     pub fn finish(&mut self, key: &Key, has_succeeded: bool) {
         let Some(since_ms) = self.reading.remove(key) else { return };
-        if self.pending.contains_key(key) {
-            self.ready.push_back(key.clone());
-        }
         if !has_succeeded {
-            self.push(key, since_ms);
+            let key = key.detached();
+            let known_ms = self.pending.entry(key.clone()).or_insert(since_ms);
+            *known_ms = since_ms.min(*known_ms);
+            self.failed.push_back(key);
+        } else if self.pending.contains_key(key) {
+            self.ready.push_back(key.clone());
         }
     }
 

@@ -102,6 +102,19 @@ def test_a_key_that_a_killed_watch_has_printed_is_reported_as_deleted(cluster):
     assert [file.name for file in site.dir.glob("*state*")] == ["state"]
 
 
+def test_a_version_that_a_killed_watch_has_printed_is_reported_as_removed(cluster):
+    site = cluster(1)
+    site.kv("bucket", "create", "docs", "--rule", "consensus", "--versioning", "enabled")
+    watch = ["watch", "-b", "docs", "--state", "state"]
+    site.kv("put", "conf", "good", "-b", "docs")
+    site.kv(*watch, "--once")
+    site.kv("put", "conf", "bad", "-b", "docs")
+    site.start(*watch)["process"].kill()
+    docs = site.connect().bucket("docs")
+    docs.delete_version(b"conf", docs.versions(b"conf")[0].revision)
+    assert events(site.kv(*watch, "--once", "--json")) == [("conf", ["good"])]
+
+
 def test_a_second_watch_on_one_state_is_refused(cluster):
     site = cluster(1)
     site.kv("put", "key", "value")

@@ -250,14 +250,14 @@ impl WatchArguments {
         saved.and_then(decoded).ok_or_else(|| not_a_state(path))
     }
 
-    /// Adds the keys to `state` that a killed run has printed since its last save.
+    /// Marks the keys in `state` that a killed run has printed since its last save.
     fn open_journal(&self, state: &mut BTreeMap<Key, u128>) -> Outcome<Option<Journal>> {
         let Some(path) = &self.state else { return Ok(None) };
         let Some(journal) = Journal::of(path)? else { return Ok(None) };
         // Removing the state file starts a new watch.
         if path.exists() {
             for key in journal.read()? {
-                state.entry(key).or_insert(UNSAVED_DIGEST);
+                state.insert(key, UNSAVED_DIGEST);
             }
         }
         Ok(Some(journal))

@@ -163,7 +163,7 @@ pub const POLL_SILENCE: Duration = Duration::from_secs(10);
 /// Changed keys that wait to be read. If there are more, a scan finds them later.
 pub const CHANGED_KEYS: usize = 250_000;
 
-/// The batches that a watch reads at once.
+/// The full batches that a watch reads at once. It retries as many besides.
 pub const WATCH_BATCHES: usize = 4;
 
 /// The keys in each of these batches. Their sizes are unknown, and a node holds all their values until it replies.

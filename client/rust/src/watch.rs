@@ -65,6 +65,10 @@ pub struct Watch {
     expiries: Expiries,
     page: JoinSet<Result<DigestPage, OperationError>>,
     reads: JoinSet<Vec<Read>>,
+    /// The number of keys in `reads`.
+    keys_in_reads: usize,
+    /// The reads of keys whose last read has failed.
+    retries: JoinSet<Vec<Read>>,
     read: VecDeque<Read>,
     /// The latest error, until the read of its key succeeds, or with `None` the scan.
     error: Option<(Option<Key>, OperationError)>,
@@ -92,6 +96,8 @@ impl Bucket {
             expiries,
             page,
             reads,
+            keys_in_reads: 0,
+            retries: JoinSet::new(),
             read,
             error: None,
         }
@@ -163,7 +169,11 @@ impl Watch {
         }
         self.begin_requests();
         tokio::select! {
-            Some(Ok(read)) = self.reads.join_next() => self.read.extend(read),
+            Some(Ok(read)) = self.reads.join_next() => {
+                self.keys_in_reads -= read.len();
+                self.read.extend(read);
+            }
+            Some(Ok(read)) = self.retries.join_next() => self.read.extend(read),
             Some(Ok(mut page)) = self.page.join_next() => {
                 if let Ok(page) = &mut page {
                     self.expiries.mix_into(page);
@@ -240,13 +250,26 @@ impl Watch {
                 page
             });
         }
-        while self.reads.len() < limits::WATCH_BATCHES {
-            let (bucket, keys) =
-                (self.bucket.clone(), self.changes.queue().take(limits::WATCH_BATCH_KEYS));
+        self.begin_reads();
+    }
+
+    fn begin_reads(&mut self) {
+        let mut queue = self.changes.queue();
+        // Keys are counted instead of batches, because a small batch of unavailable keys takes its whole deadline.
+        while self.keys_in_reads <= (limits::WATCH_BATCHES - 1) * limits::WATCH_BATCH_KEYS {
+            let keys = queue.take_new(limits::WATCH_BATCH_KEYS);
             if keys.is_empty() {
                 break;
             }
-            self.reads.spawn(read(bucket, keys));
+            self.keys_in_reads += keys.len();
+            self.reads.spawn(read(self.bucket.clone(), keys));
+        }
+        while self.retries.len() < limits::WATCH_BATCHES {
+            let keys = queue.take_failed(limits::WATCH_BATCH_KEYS);
+            if keys.is_empty() {
+                break;
+            }
+            self.retries.spawn(read(self.bucket.clone(), keys));
         }
     }
 }

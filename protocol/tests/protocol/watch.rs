@@ -104,3 +104,19 @@ fn a_partial_scan_queues_the_changed_keys_of_covered_partitions_and_leaves_the_s
         assert!(!partial.is_running(), "the next one must wait");
     }
 }
+
+#[test]
+fn a_key_whose_read_has_failed_waits_apart_from_the_others() {
+    let [failing, other] = ["failing", "other"].map(|name| Key::new(name).unwrap());
+    let mut queue = ChangeQueue::new(100);
+    queue.read_again(&failing);
+    assert_eq!(queue.take_new(9).len(), 1);
+    queue.read_again(&failing);
+    queue.finish(&failing, false);
+    queue.read_again(&failing);
+    queue.read_again(&other);
+
+    assert_eq!(queue.take_new(9), [other]);
+    assert_eq!(queue.take_failed(9), [failing]);
+    assert_eq!(queue.take(9), []);
+}

@@ -10,6 +10,7 @@ use bytes::Bytes;
 use futures_util::future::join;
 use kvorum_client::changes::Changes;
 use kvorum_protocol::message::{Bucket, KeyState, KeyVersion, KeyVersions};
+use kvorum_protocol::watch::ChangeQueue;
 use kvorum_protocol::{BucketSettings, Dot, Key, Versioning};
 use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
@@ -200,6 +201,7 @@ impl BucketMirror {
     /// Runs until a failure that needs an operator.
     pub(super) async fn run(self: Arc<Self>) -> Failure {
         let mut batches = JoinSet::new();
+        let mut retries = JoinSet::new();
         let mut large = JoinSet::new();
         let mut scan = JoinSet::new();
         let mut waiting = VecDeque::new();
@@ -222,14 +224,8 @@ impl BucketMirror {
                 self.created.begin_scan();
                 scan.spawn(self.clone().scan());
             }
-            while batches.len() < BATCHES {
-                let this = self.clone();
-                let keys = self.changes.queue().take(BATCH_KEYS);
-                if keys.is_empty() {
-                    break;
-                }
-                batches.spawn(async move { this.copy(keys, false).await.large });
-            }
+            self.begin_batches(&mut batches, ChangeQueue::take_new);
+            self.begin_batches(&mut retries, ChangeQueue::take_failed);
             while large.len() < LARGE_COPIES
                 && let Some(key) = waiting.pop_front()
             {
@@ -237,6 +233,7 @@ impl BucketMirror {
             }
             tokio::select! {
                 Some(keys) = batches.join_next() => waiting.extend(keys.expect("a copy does not panic")),
+                Some(keys) = retries.join_next() => waiting.extend(keys.expect("a copy does not panic")),
                 Some(copied) = large.join_next() => drop(copied.expect("a copy does not panic")),
                 Some(scanned) = scan.join_next() => match scanned.expect("a scan does not panic") {
                     Ok(()) => scan_due = Instant::now() + SCAN_EVERY,
@@ -246,6 +243,22 @@ impl BucketMirror {
                     return failure;
                 },
             }
+        }
+    }
+
+    /// Each batch returns its keys that have large values.
+    fn begin_batches(
+        self: &Arc<Self>,
+        batches: &mut JoinSet<Vec<Key>>,
+        take: fn(&mut ChangeQueue, usize) -> Vec<Key>,
+    ) {
+        while batches.len() < BATCHES {
+            let keys = take(&mut self.changes.queue(), BATCH_KEYS);
+            if keys.is_empty() {
+                break;
+            }
+            let this = self.clone();
+            batches.spawn(async move { this.copy(keys, false).await.large });
         }
     }
 

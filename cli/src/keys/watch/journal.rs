@@ -1,7 +1,7 @@
 //! The keys that a watch has printed since it last saved its state.
 //!
-//! The state is saved after its events. If the watch is killed in between, the state lacks a key that the reader has seen. Without this
-//! journal, the next run would not report that key's deletion. It is not synced, because a sync for each key would be slow.
+//! The state is saved after its events. If the watch is killed in between, the state lacks a change that the reader has seen. Without this
+//! journal, the next run would not report that it was undone. It is not synced, because a sync for each key would be slow.
 
 use std::fs::{self, File};
 use std::io::{self, BufRead, BufReader, Write};

@@ -46,7 +46,10 @@ PARTIAL_PAUSE_FACTOR = 10
 
 DIGEST_PAGE_ITEMS = 10_000
 BATCH_KEYS = 128
-BATCH_READERS = 4
+BATCHED_KEYS = 4 * BATCH_KEYS
+"""The most keys in batches. It limits the readers, who are many because a small batch of unavailable keys takes its whole deadline."""
+
+BATCH_READERS = 32
 SINGLE_READERS = 16
 
 _ABSENT = bytes(16)
@@ -203,6 +206,7 @@ class Feed:
         self._ready: deque[bytes] = deque()
         """The pending keys that are not being read, the oldest first."""
         self._reading: set[bytes] = set()
+        self._batched_keys = 0
         self._failed: asyncio.Queue[bytes] = asyncio.Queue()
         self._backlog: set[bytes] = set()
         """The unread keys of the first scan."""
@@ -395,10 +399,11 @@ class Feed:
 
     async def _read_batches(self) -> None:
         while True:
-            await self._until(lambda: self._ready and len(self.events) < BATCH_KEYS)
+            await self._until(self._may_read_batch)
             keys = tuple(self._ready.popleft() for _ in range(min(len(self._ready), BATCH_KEYS)))
             self._pending.difference_update(keys)
             self._reading.update(keys)
+            self._batched_keys += len(keys)
             unread = set(keys)
             with contextlib.suppress(errors.KvorumError):
                 request = messages.BatchGetState(self._bucket.name, keys, False, _options())
@@ -409,6 +414,11 @@ class Feed:
                         unread.remove(key)
             for key in unread:
                 self._failed.put_nowait(key)
+            self._batched_keys -= len(keys)
+            self._progress.set()
+
+    def _may_read_batch(self) -> bool:
+        return bool(self._ready) and len(self.events) < BATCH_KEYS and self._batched_keys + BATCH_KEYS <= BATCHED_KEYS
 
     async def _read_failed(self) -> None:
         """Reads single keys from their owners: their batch may have been too large, or its node cut off."""
