@@ -45,6 +45,10 @@ pub(crate) fn normalise(bytes: &[u8], root: &Element) -> S3Result<String> {
             root.name
         )));
     }
+    // A template that was not rendered would otherwise give an empty prefix, which selects every object.
+    if document.descendants().any(|node| node.is_pi() && !node.has_siblings()) {
+        return Err(malformed("an element contains only a processing instruction"));
+    }
     let mut out = String::with_capacity(text.len());
     write_element(document.root_element(), root, &mut out)?;
     if controls == 0 { Ok(out) } else { restore_controls(&out, controls) }

@@ -146,6 +146,16 @@ def test_the_public_uses_only_its_own_uploads(site, s3, bucket, at):
         assert code(anyone.abort_multipart_upload, **upload) == expected
 
 
+def test_a_key_with_only_the_rights_of_the_public_keeps_its_upload_to_itself(site, s3, bucket, at):
+    s3.put_bucket_acl(Bucket=bucket, ACL="public-read-write")
+    guest = client(s3.meta.endpoint_url, site.new_key("elsewhere:read"))
+    until(lambda: code(guest.list_objects, Bucket=bucket) is None)
+    upload = at | {"UploadId": guest.create_multipart_upload(**at)["UploadId"]}
+    assert code(unsigned(site, s3).abort_multipart_upload, **upload) == "AccessDenied"
+    assert len(guest.list_multipart_uploads(Bucket=bucket)["Uploads"]) == 1
+    guest.abort_multipart_upload(**upload)
+
+
 def test_the_public_gets_no_old_version(site, s3, bucket, at):
     s3.put_bucket_versioning(Bucket=bucket, VersioningConfiguration={"Status": "Enabled"})
     old, current = (s3.put_object(**at, ACL="public-read")["VersionId"] for _ in range(2))

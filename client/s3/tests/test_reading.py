@@ -252,6 +252,7 @@ def test_a_long_copy_that_fails_has_no_complete_answer():
             with pytest.raises(http.client.IncompleteRead) as broken:
                 answer.read()
         assert b"<Code>InternalError</Code>" in broken.value.partial
+        assert b"</Error>" not in broken.value.partial
 
 
 def test_a_version_is_noncurrent_from_when_an_import_replaces_it(site, s3, bucket, at):
@@ -655,6 +656,12 @@ def test_a_bucket_takes_a_thousand_lifecycle_rules(s3, bucket):
     s3.put_bucket_lifecycle_configuration(Bucket=bucket, LifecycleConfiguration={"Rules": rules})
     assert s3.get_bucket_lifecycle_configuration(Bucket=bucket)["Rules"] == rules
     s3.delete_bucket_lifecycle(Bucket=bucket)
+
+
+def test_a_template_that_was_not_rendered_is_no_empty_prefix(site, s3, bucket):
+    rule = "<Filter><Prefix><?php echo $p ?></Prefix></Filter><Status>Enabled</Status><Expiration><Days>1</Days></Expiration>"
+    document = f"<LifecycleConfiguration><Rule>{rule}</Rule></LifecycleConfiguration>"
+    assert "processing instruction" in raw(site, s3, "PUT", f"/{bucket}?lifecycle", document).text
 
 
 def test_a_listing_has_its_elements_in_the_order_that_zs3_reads(site, s3, bucket):

@@ -13,7 +13,7 @@ use s3s::dto::{self, ChecksumType, CompletedPart};
 use s3s::{S3Error, S3ErrorCode, S3Result, s3_error};
 
 use super::lifecycle;
-use super::multipart::{BEGUN_WITH_KEY, Open, StoredPart, Upload};
+use super::multipart::{BEGUN_BY_PUBLIC, Open, StoredPart, Upload};
 use super::write::{Payload, Stored, Target};
 use crate::access::Call;
 use crate::checksum::{Algorithm, Checksum, checksum_fields, with_checksum};
@@ -287,7 +287,7 @@ fn metadata(open: &Open, etag: &str, checksum: Option<Checksum>, parts: &[Stored
         digests.push(object::tag(object::CHECKSUM, checksum.text()));
     }
     let mut about =
-        open.record.about.retagged(BEGUN_WITH_KEY, &[]).retagged(object::CHECKSUM, &digests);
+        open.record.about.retagged(BEGUN_BY_PUBLIC, &[]).retagged(object::CHECKSUM, &digests);
 
     let runs = parts.chunk_by(|left, right| left.size == right.size);
     let sizes: Vec<String> = runs.map(|run| format!("{}*{}", run[0].size, run.len())).collect();

@@ -410,13 +410,13 @@ pub(super) async fn list_multipart_uploads(
         scans.push(scan.after(&after, query.most)?);
     }
     let is_public = !call.is_granted_to_key(&input.bucket, Need::List(&query.prefix));
-    let may_write = |key: &str| call.is_granted_to_key(&input.bucket, Need::Write(key));
     let mut page: Vec<Entry<ListedUpload>> = Vec::new();
     while page.len() <= query.most
         && let Some(record) = Scan::next_of(&mut scans).await?
     {
         let Some((key, id, begun_ms)) = multipart::listed(&query.bucket, &record) else { continue };
-        if is_public && multipart::is_begun_with_key(&record) && !may_write(key) {
+        let may_use = |it: &KeyVersion| multipart::may_use(&call, &query.bucket, key, &it.value);
+        if is_public && !record.versions.iter().any(may_use) {
             continue;
         }
         let previous = page.last().map_or(&marker, |entry| &entry.name);

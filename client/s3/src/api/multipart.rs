@@ -2,7 +2,7 @@
 //!
 //! | key in `s3_state` | content |
 //! |---|---|
-//! | `open/BUCKET/CREATED/KEY\0UPLOAD` | the object's metadata as its own; `:checksum` is `ALGORITHM:TYPE`, and see [`BEGUN_WITH_KEY`] |
+//! | `open/BUCKET/CREATED/KEY\0UPLOAD` | the object's metadata as its own; `:checksum` is `ALGORITHM:TYPE`, and see [`BEGUN_BY_PUBLIC`] |
 //! | `part/UPLOAD/NUMBER` | a [`StoredPart`] |
 //!
 //! The records of a bucket with five replicas are in `s3_state_5`, and the ids of such uploads end in `-5`.
@@ -31,12 +31,18 @@ use crate::{limits, object};
 /// The end of the id of an upload whose records are in [`Catalog::wide_state`].
 const WIDE_SUFFIX: &str = "-5";
 
-/// The tag of an `open` record whose upload an S3 key has begun by its own grant. The public cannot see or use that upload.
-pub(super) const BEGUN_WITH_KEY: &str = ":signed";
+/// The tag of an `open` record whose upload was begun with the rights of the public. Its value is the id of the S3 key, if one has signed.
+pub(super) const BEGUN_BY_PUBLIC: &str = ":public";
 
-/// Whether a listed `open` record has [`BEGUN_WITH_KEY`].
-pub(super) fn is_begun_with_key(record: &KeyVersions) -> bool {
-    record.versions.iter().any(|version| version.value.about.tag(BEGUN_WITH_KEY).is_some())
+fn signer_id(call: &Call) -> String {
+    call.token.as_ref().map(|token| token.id.to_string()).unwrap_or_default()
+}
+
+/// Whether the caller may use the upload of this `open` record. The rights of the public do not reach that of another S3 key.
+pub(super) fn may_use(call: &Call, bucket: &S3Bucket, key: &str, record: &GetValue) -> bool {
+    let initiator = record.about.tag(BEGUN_BY_PUBLIC);
+    initiator.is_some_and(|id| id.is_empty() || id == signer_id(call))
+        || call.is_granted_to_key(bucket.name.as_str(), Need::Write(key))
 }
 
 kvorum_protocol::wire_struct! {
@@ -168,9 +174,7 @@ impl Upload {
     pub(super) async fn open_for(&self, call: &Call) -> S3Result<Open> {
         let open = self.open().await?;
         let key = object::name(&self.key).expect("it is from a request's path");
-        if open.record.about.tag(BEGUN_WITH_KEY).is_some()
-            && !call.is_granted_to_key(self.bucket.name.as_str(), Need::Write(key))
-        {
+        if !may_use(call, &self.bucket, key, &open.record) {
             return Err(call.denied());
         }
         Ok(open)
@@ -309,8 +313,8 @@ pub(super) async fn create_multipart_upload(
         object::tag(object::CHECKSUM, format!("{}:{kind}", algorithm.name()))
     });
     let mut own_tags = Vec::from_iter(checksum);
-    if call.is_granted_to_key(&input.bucket, Need::Write(&input.key)) {
-        own_tags.push(object::tag(BEGUN_WITH_KEY, ""));
+    if !call.is_granted_to_key(&input.bucket, Need::Write(&input.key)) {
+        own_tags.push(object::tag(BEGUN_BY_PUBLIC, signer_id(&call)));
     }
     let native = bucket.keys.start_upload(&key, None).await.map_err(translate)?;
     let suffix = if call.gateway.catalog.is_wide(&bucket) { WIDE_SUFFIX } else { "" };

@@ -240,11 +240,12 @@ pub(super) fn keep_alive(mut headers: HeaderMap, work: Work) -> HttpResponse {
 }
 
 /// The error after a status of 200. Some clients look only for the code `InternalError` there, so the real one is in the message.
+/// The document lacks its end, because minio-go takes any whole one for a result.
 fn late_error(document: &[u8]) -> String {
     let document = String::from_utf8_lossy(document);
     let code = element(&document, "Code").unwrap_or_default();
     let message = element(&document, "Message").unwrap_or_default();
-    format!("<Error><Code>InternalError</Code><Message>{code}: {message}</Message></Error>")
+    format!("<Error><Code>InternalError</Code><Message>{code}: {message}</Message>")
 }
 
 struct Blanks {
