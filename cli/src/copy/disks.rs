@@ -35,6 +35,9 @@ impl OwnerDisks {
 /// The id of a disk whose node has not answered.
 const UNSEEN: u64 = 0;
 
+/// The id of the first disk of a node that has joined without ever answering. It differs from that of any disk that the node has later.
+const NEVER_SEEN: u64 = u64::MAX;
+
 /// How often a running copy reads the disks. A node that joins must be seen with its first disk.
 pub(super) const FOLLOW_EVERY: Duration = Duration::from_secs(2);
 
@@ -52,6 +55,8 @@ pub(super) struct Disks {
     cancelled: u64,
     /// The layout changes after this version have been observed.
     observed_since_version: u64,
+    /// The owners' disks when that observation began.
+    first_owners: DiskIds,
     /// The nodes that became owners in those changes.
     arrivals: BTreeMap<String, Arrival>,
     /// The disks of the other members, and of the nodes that have left in order.
@@ -97,6 +102,11 @@ pub(super) enum Loss {
 /// A node's id as manifests and the mirror's state spell it.
 pub(super) fn name_of(node: NodeId) -> String {
     format!("{:032x}", node.0)
+}
+
+/// The first disk of a new owner, given its id in the first reading.
+fn first_disk(id: u64) -> u64 {
+    if id == UNSEEN { NEVER_SEEN } else { id }
 }
 
 /// A layout's version, without the changes that have only added a replication factor. Those move no data.
@@ -232,6 +242,12 @@ impl Disks {
             // Nodes may have joined, failed and been removed again.
             _ => true,
         };
+        if unobserved_changes > 0 {
+            // A node that joined in that change may have left again since.
+            for (node, id) in &self.first_owners {
+                known.entry(node.clone()).or_insert(first_disk(*id));
+            }
+        }
         if may_hide_loss { Loss::Possible } else { self.loss_among(&known, copies) }
     }
 
@@ -331,13 +347,18 @@ impl LayoutHistory {
         };
         if let Some((_, previous)) = self.previous.as_ref().filter(is_observed) {
             disks.observed_since_version = previous.observed_since_version;
+            disks.first_owners = previous.first_owners.clone();
             disks.arrivals = previous.arrivals.clone();
             for (node, id) in &disks.ids {
                 if !previous.ids.contains_key(node) {
-                    let arrival = Arrival { layout_version: disks.layout_version, disk: *id };
+                    // The node may have failed since it has joined.
+                    let disk = first_disk(*previous.others.get(node).unwrap_or(id));
+                    let arrival = Arrival { layout_version: disks.layout_version, disk };
                     disks.arrivals.insert(node.clone(), arrival);
                 }
             }
+        } else {
+            disks.first_owners = disks.ids.clone();
         }
         if disks.ids.values().any(|id| *id != UNSEEN) {
             self.previous = Some((Instant::now(), disks.clone()));
@@ -461,6 +482,37 @@ mod tests {
         }
         all[3..].copy_from_slice(&[("d", 8), ("e", 9)]);
         assert_eq!(observe(in_layout(2, &all)), Loss::Possible);
+    }
+
+    #[test]
+    fn a_node_that_fails_right_after_it_has_joined_may_lose_its_disk() {
+        let one = Copies { count: 1, ..TWO };
+        let with_d = |disk| in_layout(1, &[("a", 1), ("d", disk)]);
+        let was_seen: &[_] = &[("d", 4)];
+        for (others, last, expected) in [
+            (was_seen, with_d(4), Loss::Impossible),
+            (was_seen, with_d(9), Loss::Possible),
+            (was_seen, in_layout(2, &[("a", 1)]), Loss::Possible),
+            (&[], with_d(9), Loss::Possible),
+            (&[], in_layout(2, &[("a", 1)]), Loss::Possible),
+        ] {
+            let before = Disks { others: ids(others), ..in_layout(0, &[("a", 1)]) };
+            let mut readings = [before, with_d(UNSEEN), last];
+            let mut history = LayoutHistory::default();
+            readings.iter_mut().for_each(|reading| history.complete(reading));
+            assert_eq!(readings[2].loss_since(&owners(&[("a", 1)]), one), expected);
+        }
+    }
+
+    #[test]
+    fn a_node_that_joined_unobserved_still_counts_once_it_is_declared_lost() {
+        for first_id in [4, UNSEEN] {
+            let mut history = LayoutHistory::default();
+            history.complete(&mut in_layout(1, &[("a", 1), ("b", 2), ("c", 3), ("d", first_id)]));
+            let mut without_c_and_d = in_layout(2, &[("a", 1), ("b", 2)]);
+            history.complete(&mut without_c_and_d);
+            assert_eq!(loss(&without_c_and_d), Loss::Possible);
+        }
     }
 
     #[test]

@@ -272,7 +272,7 @@ fn report(
     let message =
         format!("Backup {number} is complete except for {count} that could not be read in full.");
     Err(Failure::new(code, message)
-        .advise("Such a key has its intact versions and siblings. If there are none, it has its state from the previous backup, unless --no-reuse was given.")
+        .advise("Such a key has its intact versions and siblings. If there are none, it has its state from the previous backup, unless that is damaged or --no-reuse was given.")
         .advise("kv repair ls names lost values, and kv repair key KEY the lost old versions of a key. kv backup prune keeps an older backup that has one."))
 }
 

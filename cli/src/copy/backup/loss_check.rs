@@ -139,7 +139,7 @@ impl LossCheck<'_> {
         let had = format!("backup {number} has {}", units::plural(before, "key"));
         if self.keys * 2 < before {
             return Err(damage.clone().advise(format!(
-                "No backup was made, because the cluster may have lost keys: {had}, and the cluster has {}.",
+                "No backup was made, because the cluster may have lost keys: {had}, and the cluster has {}. If they are lost, restore an intact backup first.",
                 units::count(self.keys)
             )));
         }
