@@ -987,6 +987,20 @@ def test_the_advice_on_damaged_backups_works(cluster):
     assert b"Intact: 1." in site.run(KV, "backup", "verify", "repo", exits=7).stderr
 
 
+def test_a_damaged_backup_that_stays_keeps_the_parts_that_it_has_reused(cluster):
+    site = cluster(1)
+    site.put_losable("film")
+    for _ in range(2):
+        site.kv("backup", "create", "repo", "--full")
+    site.kv("backup", "prune", "repo", "--keep-full", 1)
+    site.kv("backup", "create", "repo", "--full", "--no-reuse")
+    data = next(site.dir.glob("repo/2/*/data-*"))
+    data.rename(site.dir / "away")
+    site.kv("backup", "prune", "repo", "--keep-full", 2)
+    (site.dir / "away").rename(data)
+    site.kv("backup", "verify", "repo")
+
+
 def test_a_copy_keeps_its_old_backups_if_it_gets_the_marks_of_prunes_only_once(cluster):
     site = cluster(1)
     for left_out in (), ("pruned",), ("pruned",):

@@ -115,6 +115,15 @@ fn version_of_owners(layout: &Layout) -> u64 {
     layout.name().version.saturating_sub(added_classes)
 }
 
+/// The median of the owners' counts. A node that is cut off has an outdated one, and a layout change waits only for owners.
+fn cancelled_changes(layout: &Layout, answers: &[&StatusDone]) -> u64 {
+    let is_owner = |node| layout.members().iter().any(|member| member.id == node);
+    let of_owners = answers.iter().filter(|status| is_owner(status.node.node));
+    let mut counts = Vec::from_iter(of_owners.map(|status| status.cancelled_changes));
+    counts.sort_unstable();
+    counts.get(counts.len().saturating_sub(1) / 2).map_or(0, |count| u64::from(*count))
+}
+
 fn machines(layout: &Layout) -> BTreeMap<String, String> {
     let mut machines = BTreeMap::new();
     for member in layout.members() {
@@ -132,8 +141,7 @@ impl Disks {
         let layout = &client.topology().layout;
         let answers = Vec::from_iter(statuses.iter().filter_map(|(_, status)| status.as_ref()));
         // The next change skips the versions of cancelled ones, and must not count as several.
-        let cancelled = answers.iter().map(|status| status.cancelled_changes).min().unwrap_or(0);
-        let cancelled = u64::from(cancelled);
+        let cancelled = cancelled_changes(layout, &answers);
         let layout_version = version_of_owners(layout) + cancelled;
         let mut disks = Disks {
             machines: machines(layout),

@@ -113,8 +113,11 @@ async fn prune_old(
             }
             Err(failure) => {
                 pass_over_damaged(failure, last, chains, stays_for_loss, output)?;
-                // The parts that it has reused stay with the backup before it.
-                needed.extend(files.keys().filter(|it| backup_of(it) == Some(last)).cloned());
+                // The parts that it has reused stay with the backup before it. The oldest one may need any earlier file.
+                let folders = if pruned.len() == 1 { 1..=last } else { last..=last };
+                let is_its =
+                    |file: &&String| backup_of(file).is_some_and(|it| folders.contains(&it));
+                needed.extend(files.keys().filter(is_its).cloned());
                 1
             }
         };
