@@ -50,6 +50,7 @@ BATCHED_KEYS = 4 * BATCH_KEYS
 """The most keys in batches. It limits the readers, who are many because a small batch of unavailable keys takes its whole deadline."""
 
 BATCH_READERS = 32
+BATCH_RETRIERS = 4
 SINGLE_READERS = 16
 
 _ABSENT = bytes(16)
@@ -207,6 +208,7 @@ class Feed:
         """The pending keys that are not being read, the oldest first."""
         self._reading: set[bytes] = set()
         self._batched_keys = 0
+        self._unavailable: deque[bytes] = deque()
         self._failed: asyncio.Queue[bytes] = asyncio.Queue()
         self._backlog: set[bytes] = set()
         """The unread keys of the first scan."""
@@ -224,6 +226,7 @@ class Feed:
                 self._poll,
                 self._scan,
                 *[self._read_batches] * BATCH_READERS,
+                *[self._retry_batches] * BATCH_RETRIERS,
                 *[self._read_failed] * SINGLE_READERS,
             ]
             self._tasks = [asyncio.create_task(job()) for job in jobs]
@@ -404,24 +407,41 @@ class Feed:
             self._pending.difference_update(keys)
             self._reading.update(keys)
             self._batched_keys += len(keys)
-            unread = set(keys)
-            with contextlib.suppress(errors.KvorumError):
-                request = messages.BatchGetState(self._bucket.name, keys, False, _options())
-                done = await self._call(request, messages.BatchStateDone)
-                for key, outcome in zip(keys, done.outcomes, strict=True):
-                    if isinstance(outcome, messages.KeyState):
-                        await self._finish(key, outcome)
-                        unread.remove(key)
-            for key in unread:
-                self._failed.put_nowait(key)
+            await self._read_batch(keys)
             self._batched_keys -= len(keys)
             self._progress.set()
+
+    async def _retry_batches(self) -> None:
+        """Reads the keys that have lacked a quorum. In an outage they are many, and must not delay the others."""
+        while True:
+            await self._until(lambda: self._unavailable and len(self.events) < BATCH_KEYS)
+            keys = tuple(self._unavailable.popleft() for _ in range(min(len(self._unavailable), BATCH_KEYS)))
+            await asyncio.sleep(POLL_INTERVAL_S)
+            await self._read_batch(keys)
+
+    async def _read_batch(self, keys: tuple[bytes, ...]) -> None:
+        unread = set(keys)
+        with contextlib.suppress(errors.KvorumError):
+            request = messages.BatchGetState(self._bucket.name, keys, False, _options())
+            done = await self._call(request, messages.BatchStateDone)
+            for key, outcome in zip(keys, done.outcomes, strict=True):
+                if isinstance(outcome, messages.KeyState):
+                    await self._finish(key, outcome)
+                    self.delays.pop(key, None)
+                    unread.remove(key)
+                elif isinstance(outcome.error, errors.Unavailable):
+                    self.delays[key] = outcome.error
+                    self._unavailable.append(key)
+                    unread.remove(key)
+        for key in unread:
+            self._failed.put_nowait(key)
+        self._progress.set()
 
     def _may_read_batch(self) -> bool:
         return bool(self._ready) and len(self.events) < BATCH_KEYS and self._batched_keys + BATCH_KEYS <= BATCHED_KEYS
 
     async def _read_failed(self) -> None:
-        """Reads single keys from their owners: their batch may have been too large, or its node cut off."""
+        """Reads single keys from their owners: their batch may have been too large, or its node silent."""
         while True:
             key = await self._failed.get()
             await self._until(lambda: len(self.events) < BATCH_KEYS)
@@ -429,8 +449,12 @@ class Feed:
                 request = messages.GetState(self._bucket.name, key, False, _options())
                 await self._finish(key, await self._call(request, messages.KeyState))
                 continue
-            await asyncio.sleep(POLL_INTERVAL_S)
-            self._failed.put_nowait(key)
+            if isinstance(self.delays[key], errors.Unavailable):
+                self._unavailable.append(key)
+                self._progress.set()
+            else:
+                await asyncio.sleep(POLL_INTERVAL_S)
+                self._failed.put_nowait(key)
 
     async def _finish(self, key: bytes, state: messages.KeyState) -> None:
         self._expiries.note(key, state)
