@@ -237,6 +237,7 @@ impl Router {
         if !request.headers().contains_key("x-amz-copy-source") || !may_answer_early {
             return self.respond(request, peer, &tracked).await;
         }
+        let user_agent = UserAgent::of(request.headers());
         let router = Arc::clone(self);
         let shared = tracked.clone();
         let mut copy = Box::pin(async move { router.respond(request, peer, &shared).await });
@@ -246,7 +247,7 @@ impl Router {
             }
             let progress = tracked.lock();
             if progress.keep_alive_after.is_some_and(|delay| began.elapsed() >= delay) {
-                return response::keep_alive(progress.headers.clone(), copy);
+                return response::keep_alive(progress.headers.clone(), copy, user_agent);
             }
         }
     }

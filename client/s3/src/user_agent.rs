@@ -6,6 +6,8 @@ use crate::http::header;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum UserAgent {
+    /// The AWS SDK for JavaScript, in Node.js.
+    AwsJs,
     MinioJs,
     /// Terraform or OpenTofu.
     Terraform,
@@ -17,7 +19,9 @@ pub(crate) enum UserAgent {
 impl UserAgent {
     pub(crate) fn of(headers: &HeaderMap) -> UserAgent {
         let text = header(headers, "user-agent").unwrap_or_default();
-        if text.contains("minio-js/") {
+        if text.starts_with("aws-sdk-js/") || text.starts_with("aws-sdk-nodejs/") {
+            UserAgent::AwsJs
+        } else if text.contains("minio-js/") {
             UserAgent::MinioJs
         } else if text.contains("OpenTofu/") || text.contains("Terraform/") {
             UserAgent::Terraform

@@ -238,7 +238,8 @@ def test_a_long_copy_is_answered_before_it_ends():
         assert b"content-length: " in answer, "HTTP/1.0 has no chunks, so the answer must wait for the result"
 
 
-def test_a_long_copy_that_fails_has_no_complete_answer():
+@pytest.mark.parametrize("agent", ["other", "aws-sdk-js/3.700.0"])
+def test_a_long_copy_that_fails_has_a_complete_answer_only_for_javascript(agent):
     with Site() as site:
         s3 = client(site.cluster(1).gateway()["endpoint"], site.key)
         s3.create_bucket(Bucket="files")
@@ -247,8 +248,12 @@ def test_a_long_copy_that_fails_has_no_complete_answer():
         copy = {"Bucket": "files", "Key": "copy", "CopySource": "files/large"}
         url = s3.generate_presigned_url("copy_object", copy)
         request = urllib.request.Request(url, method="PUT", headers={"x-amz-copy-source": "files/large"})
+        request.add_header("User-Agent", agent)
         with urllib.request.urlopen(request) as answer:
             node.kill()
+            if agent != "other":
+                assert answer.read().endswith(b"</Error>")
+                return
             with pytest.raises(http.client.IncompleteRead) as broken:
                 answer.read()
         assert b"<Code>InternalError</Code>" in broken.value.partial

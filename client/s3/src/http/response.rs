@@ -225,7 +225,12 @@ type Work = Pin<Box<dyn Future<Output = HttpResponse> + Send>>;
 ///
 /// A move deletes its source unless it notices that the copy has failed. So a failure is reported in two ways. The error document is for
 /// clients behind a proxy that completes a broken answer. The connection is then broken off, for clients that do not read the document.
-pub(super) fn keep_alive(mut headers: HeaderMap, work: Work) -> HttpResponse {
+/// Only the SDK for JavaScript gets Amazon's complete answer, because it would wait for the rest of a broken one for ever.
+pub(super) fn keep_alive(
+    mut headers: HeaderMap,
+    work: Work,
+    user_agent: UserAgent,
+) -> HttpResponse {
     let mut ticks = interval(limits::KEEP_ALIVE);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut response = HttpResponse::new(Body::http_body_unsync(Blanks {
@@ -233,6 +238,7 @@ pub(super) fn keep_alive(mut headers: HeaderMap, work: Work) -> HttpResponse {
         ticks,
         has_begun: false,
         has_failed: false,
+        completes_errors: user_agent == UserAgent::AwsJs,
     }));
     headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/xml"));
     *response.headers_mut() = headers;
@@ -254,6 +260,7 @@ struct Blanks {
     ticks: Interval,
     has_begun: bool,
     has_failed: bool,
+    completes_errors: bool,
 }
 
 impl hyper::body::Body for Blanks {
@@ -278,6 +285,9 @@ impl hyper::body::Body for Blanks {
         if let Poll::Ready(response) = work.as_mut().poll(context) {
             self.work = None;
             let document = response.body().bytes().unwrap_or_default();
+            if !response.status().is_success() && self.completes_errors {
+                return Poll::Ready(frame((late_error(&document) + "</Error>").into()));
+            }
             if !response.status().is_success() {
                 self.has_failed = true;
                 self.ticks.reset();
