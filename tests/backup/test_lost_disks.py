@@ -4,6 +4,7 @@ import os
 import signal
 
 import pytest
+from deployment import free_ports
 from harness import KV, code, raw, until
 
 
@@ -62,3 +63,26 @@ def test_a_copy_is_not_called_complete_if_its_target_has_lost_keys_meanwhile(clu
     target.eventually("status")
     os.kill(copy.pid, signal.SIGCONT)
     assert copy.wait() != 0 or target.values("-b", "single") == source.values("-b", "single")
+
+
+def test_a_mirror_copies_again_what_a_node_has_lost_that_has_just_joined_its_target(cluster):
+    source, target = cluster(1), cluster(1)
+    source.kv("bucket", "create", "single", "--n", 1)
+    source.load("single", range(50))
+    mirror = source.spawn(KV, "mirror", *target.as_target(), "-b", "single")
+    until(lambda: target.run(KV, "ls", "-b", "single", exits=None).stdout.count(b"\n") == 50)
+    invitation = target.kv("cluster", "invite", "n2", "--ca", "cluster/authority")
+    target.kv("node", "join", "-", "--at", f"127.0.0.1:{free_ports(3)}", "cluster/n2", "--no-start", stdin=invitation)
+    settings = target.dir / "cluster/n2/kvorum.toml"
+    plaintext = settings.read_text().replace("dev_plaintext = false", "dev_plaintext = true")
+    settings.write_text(plaintext.replace('"0.0.0.0:', '"127.0.0.1:'))
+    node = target.start_by_hand("n2")
+    target.eventually("cluster", "join", "n2", "--yes", "--wait")
+    node.kill()
+    node.wait()
+    target.wipe("n2")
+    target.start_by_hand("n2")
+    target.eventually("status")
+    mirror.terminate()
+    assert mirror.wait() == 0
+    assert len(target.kv("ls", "-b", "single", "--quorum").split()) == 50

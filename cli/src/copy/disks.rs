@@ -14,6 +14,9 @@ use kvorum_protocol::BucketSettings;
 use kvorum_protocol::message::StatusDone;
 use kvorum_ring::{Layout, NodeId};
 use serde::{Deserialize, Serialize};
+use tokio::time::timeout;
+
+use crate::connect::reports::statuses;
 
 /// The id of each node's disk, by the node's id.
 type DiskIds = BTreeMap<String, u64>;
@@ -97,6 +100,16 @@ pub(super) enum Loss {
     /// That depends on nodes that do not answer.
     Unknown,
     Possible,
+}
+
+/// The statuses for [`Disks::of`], after a refresh of the topology. An old one lacks the nodes that have joined since.
+pub(super) async fn current_statuses(
+    client: &Client,
+    patience: Duration,
+) -> Vec<(NodeId, Option<StatusDone>)> {
+    // If no node answers, the statuses show that too.
+    let _ = timeout(patience, client.refresh_topology()).await;
+    statuses(client, patience).await
 }
 
 /// A node's id as manifests and the mirror's state spell it.

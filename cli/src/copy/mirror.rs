@@ -217,7 +217,9 @@ async fn second_signal(signals: &mut Signals) {
 }
 
 async fn connect_both(options: &MirrorArguments, output: Output) -> Outcome<(Client, Client)> {
-    let adjust = |config: Config| config.deadline(deadline(&options.connection));
+    // The mirror neither polls a new node nor knows its disk until the topology lists it.
+    let adjust =
+        |config: Config| config.deadline(deadline(&options.connection)).topology_age(BUCKETS_EVERY);
     let to = ConnectionArguments {
         endpoints: Vec::new(),
         config: Some(options.to.clone()),
@@ -232,9 +234,7 @@ async fn connect_both(options: &MirrorArguments, output: Output) -> Outcome<(Cli
         return Err(Failure::usage("the mirror needs an access token for the target, so that revoking it can stop the mirror at a fail-over")
             .advise("Create one there with kv auth create mirror --bucket '*:read,write,admin', and give it as --to-token-file."));
     }
-    // The mirror neither polls a new node nor knows its disk until the topology lists it.
-    let adjust_source = |config| adjust(config).topology_age(BUCKETS_EVERY);
-    Ok((connect_with(&options.connection, output, adjust_source).await?, target))
+    Ok((connect_with(&options.connection, output, adjust).await?, target))
 }
 
 struct Mirror<'a> {

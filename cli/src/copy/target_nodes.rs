@@ -10,9 +10,11 @@ use tokio::sync::Mutex;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 
-use crate::connect::reports::{nodes_with_unseen_writes, statuses};
+use crate::connect::reports::nodes_with_unseen_writes;
 use crate::copy::STATUS_PATIENCE;
-use crate::copy::disks::{Copies, Disks, FOLLOW_EVERY, LayoutHistory, Loss, OwnerDisks};
+use crate::copy::disks::{
+    Copies, Disks, FOLLOW_EVERY, LayoutHistory, Loss, OwnerDisks, current_statuses,
+};
 use crate::terminal::exit_code::ExitCode;
 use crate::terminal::failure::{Failure, Outcome};
 use crate::terminal::output::Output;
@@ -41,7 +43,7 @@ impl Readings {
     /// The disks now. A node that has kept running keeps its first id, although replacing a corrupt record gives it another.
     async fn disks(&self) -> Disks {
         let elapsed_ms = self.first_at.elapsed().as_millis() as u64;
-        let mut current = statuses(&self.client, STATUS_PATIENCE).await;
+        let mut current = current_statuses(&self.client, STATUS_PATIENCE).await;
         for (node, status) in &mut current {
             let first = self.first.iter().find(|(other, _)| other == node);
             if let (Some(status), Some((_, Some(first)))) = (status, first)
@@ -58,9 +60,7 @@ impl Readings {
     async fn follow(self: Arc<Self>) {
         loop {
             sleep(FOLLOW_EVERY).await;
-            if self.client.refresh_topology().await.is_ok() {
-                self.disks().await;
-            }
+            self.disks().await;
         }
     }
 }
@@ -68,7 +68,7 @@ impl Readings {
 impl TargetNodes {
     /// Call this before the first write.
     pub(super) async fn follow(client: &Client) -> TargetNodes {
-        let first = statuses(client, STATUS_PATIENCE).await;
+        let first = current_statuses(client, STATUS_PATIENCE).await;
         let mut disks = Disks::of(client, &first);
         let mut history = LayoutHistory::default();
         history.complete(&mut disks);

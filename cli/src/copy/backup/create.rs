@@ -16,7 +16,7 @@ use kvorum_protocol::message::{Bucket, KeyVersions};
 use kvorum_protocol::{BucketName, ContentHash, ErrorClass, Versioning};
 
 use crate::connect::find_and_connect;
-use crate::connect::reports::{nodes_with_unseen_writes, statuses};
+use crate::connect::reports::nodes_with_unseen_writes;
 use crate::copy::backup::chain::{
     Chain, Chunk, Counts, Cursor, FORMAT, File, Manifest, SavedBucket, Scope, hex, parts_of,
 };
@@ -24,7 +24,7 @@ use crate::copy::backup::location::Location;
 use crate::copy::backup::loss_check::{LossCheck, Survivors};
 use crate::copy::backup::repository::Repository;
 use crate::copy::backup::source::{Read, Reuse, Source, Stored};
-use crate::copy::disks::{Disks, OwnerDisks};
+use crate::copy::disks::{Disks, OwnerDisks, current_statuses};
 use crate::copy::planted::Planted;
 use crate::copy::scan::{ABSENT, Batch, KeyRange, lower, retry};
 use crate::copy::write::target::needs_versioning;
@@ -175,7 +175,7 @@ async fn attempt(
 
 /// Also warns of the nodes whose writes the backup may miss.
 async fn read_disks(client: &Client, options: &CreateArguments, output: Output) -> OwnerDisks {
-    let statuses = statuses(client, options.connection.timeout).await;
+    let statuses = current_statuses(client, options.connection.timeout).await;
     for node in nodes_with_unseen_writes(client, &statuses) {
         output.warn(&format!(
             "{node}. Writes that it has not passed on may be only in the next backup."

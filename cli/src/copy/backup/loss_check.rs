@@ -10,9 +10,8 @@ use kvorum_client::Client;
 use kvorum_protocol::Key;
 use kvorum_protocol::message::{Bucket, KeyVersions};
 
-use crate::connect::reports::statuses;
 use crate::copy::backup::chain::{Chain, Manifest, SavedBucket};
-use crate::copy::disks::{Copies, Disks, Loss};
+use crate::copy::disks::{Copies, Disks, Loss, current_statuses};
 use crate::copy::planted::Planted;
 use crate::copy::scan::{
     ABSENT, BATCH_KEYS, KeyRange, expires_soon, has_value, is_lasting, may_be_only_markers,
@@ -96,7 +95,7 @@ impl LossCheck<'_> {
             return Ok(self.warn_of_new_cluster(previous));
         }
         let number = previous.number;
-        let disks = Disks::of(client, &statuses(client, self.timeout).await);
+        let disks = Disks::of(client, &current_statuses(client, self.timeout).await);
         let copies = previous.buckets.iter().map(|it| Copies::of(client, &it.bucket.settings));
         let losses = Vec::from_iter(copies.map(|it| disks.loss_since(&previous.disks, it)));
         let may_be_lost = losses.contains(&Loss::Possible);

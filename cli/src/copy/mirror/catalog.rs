@@ -323,6 +323,7 @@ impl Mirror<'_> {
         let losses = |disks: Disks| {
             Vec::from_iter(self.tasks.borrow().values().map(|it| it.bucket.unscanned_loss(&disks)))
         };
+        self.nodes.refresh_target_topology().await;
         let mut found = losses(self.nodes.target_disks_quickly(Instant::now()).await);
         if found.contains(&Loss::Unknown) && self.nodes.has_target_node_fallen_silent().await {
             found = losses(self.nodes.target_disks(Instant::now()).await);

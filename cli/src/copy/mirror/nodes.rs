@@ -238,6 +238,11 @@ impl Nodes {
         Survey::of_members(&self.target, PATIENCE).await
     }
 
+    /// If that fails, so does the next reading of the target's disks.
+    pub(super) async fn refresh_target_topology(&self) {
+        let _ = timeout(PATIENCE, self.target.refresh_topology()).await;
+    }
+
     pub(super) async fn target_disks(&self, since: Instant) -> Disks {
         shared(&self.target_disks, since, self.read_target(PATIENCE)).await
     }
