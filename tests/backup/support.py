@@ -67,7 +67,11 @@ class Cluster(Site):
         return [self.kv("get", key, "-b", bucket, "--revision", it) for it in revisions]
 
     def eventually(self, *words, exits=0):
-        until(lambda: self.run(KV, *words, exits=None).returncode == exits)
+        try:
+            until(lambda: self.run(KV, *words, exits=None).returncode == exits)
+        except AssertionError:
+            # This failure shows what the command prints.
+            self.kv(*words, exits=exits)
 
     def await_token(self, file, exits=0):
         for endpoint in self.ready["endpoints"]:
@@ -123,7 +127,7 @@ class Cluster(Site):
         until(lambda: all(self.has_ended(name) for name in self.nodes))
         for file in self.dir.glob("cluster/*/log/**/*"):
             if file.is_file() and text in (content := file.read_bytes()):
-                file.write_bytes(content.replace(text, b"X" + text[1:]))
+                file.write_bytes(content.replace(text, bytes([text[0] ^ 1]) + text[1:]))
         for name in list(self.nodes):
             self.start_node(name)
 
