@@ -663,6 +663,15 @@ def test_a_bucket_takes_a_thousand_lifecycle_rules(s3, bucket):
     s3.delete_bucket_lifecycle(Bucket=bucket)
 
 
+def test_a_batch_of_deletes_does_not_deny_a_bucket_that_was_created_again(site, s3, bucket):
+    for _ in range(3):
+        s3.put_object(Bucket=bucket, Key="key")
+        site.kv("bucket", "delete", bucket, "--force")
+        site.kv("bucket", "create", bucket, "--rule", "consensus")
+        answer = raw(site, s3, "POST", f"/{bucket}?delete", "<Delete><Object><Key>key</Key></Object></Delete>")
+        assert "NoSuchBucket" not in answer.text
+
+
 def test_a_template_that_was_not_rendered_is_no_empty_prefix(site, s3, bucket):
     rule = "<Filter><Prefix><?php echo $p ?></Prefix></Filter><Status>Enabled</Status><Expiration><Days>1</Days></Expiration>"
     document = f"<LifecycleConfiguration><Rule>{rule}</Rule></LifecycleConfiguration>"

@@ -147,6 +147,8 @@ pub(super) async fn delete_objects(
         match result {
             Ok(_) if quiet == Some(true) => {}
             Ok(done) => deleted.push(done),
+            // That concerns all keys. And the client must retry the call if the bucket has just been created again.
+            Err(error) if *error.code() == s3s::S3ErrorCode::NoSuchBucket => return Err(error),
             Err(error) => errors.push(dto::Error {
                 code: Some(error.code().as_str().into()),
                 key: Some(wanted.key),
