@@ -664,9 +664,10 @@ class _Operation:
         if left <= 0:
             return None
         another_at = now + cluster.hedging.delay_s
-        cluster.hedging.renew(now)
-        if self._in_flight and not cluster.hedging.spend():
-            return another_at
+        if self._in_flight:
+            cluster.hedging.renew(now)
+            if not cluster.hedging.spend():
+                return another_at
         self._rounds += 1
         self._ask(connection, left / 2 if left > _WHOLE_BELOW_S else left)
         may_be_hedged = self._has_operation_id and _can_be_hedged(self._request, topology)
