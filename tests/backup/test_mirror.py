@@ -159,6 +159,29 @@ def test_a_bucket_that_was_created_again_replaces_a_large_copy_only_with_overwri
     assert target.export() == source.export()
 
 
+def test_a_mirror_continues_if_an_outdated_bucket_vanishes_while_it_deletes_that(cluster):
+    """A deletion that a signal has interrupted has the same effect on the mirror's next attempt."""
+    source, target = cluster(1), cluster(1)
+    to = target.as_target()
+    source.kv("bucket", "create", "site", "--rule", "consensus", "--versioning", "enabled")
+    for number in range(20):
+        source.kv("put", "page", number, "-b", "site")
+    source.kv("mirror", *to, "--once")
+    source.kv("bucket", "delete", "site", "--force")
+    source.kv("bucket", "create", "site", "--rule", "consensus")
+    source.kv("put", "page", "new", "-b", "site")
+
+    target.impair_only_node(sync_ms=100)
+    mirror = source.spawn(KV, "mirror", *to, "--once")
+    until(lambda: len(target.doc("versions", "ls", "page", "-b", "site")["keys"][0]["versions"]) < 20)
+    mirror.send_signal(signal.SIGSTOP)
+    source.callback(mirror.send_signal, signal.SIGCONT)
+    target.kv("bucket", "delete", "site", "--force")
+    mirror.send_signal(signal.SIGCONT)
+    assert mirror.wait() == 0
+    assert target.kv("get", "page", "-b", "site") == b"new"
+
+
 def test_guards_keep_the_copy(cluster):
     source, target = cluster(1), cluster(1)
     to, back = target.as_target(), source.as_target()

@@ -444,8 +444,8 @@ impl Mirror<'_> {
 
     /// Repeats [`Mirror::copy_buckets`] until it succeeds.
     ///
-    /// A creation that has timed out, or that a signal has interrupted, may still be applied. It then conflicts with the next attempt, and
-    /// the one after that finds the bucket.
+    /// A creation or deletion that has timed out, or that a signal has interrupted, may still be applied. It then conflicts with the next
+    /// attempt, and the one after that finds its result.
     async fn copy_buckets_within(&self, patience: Duration) -> Outcome<()> {
         retry_after(&TEMPORARY, patience, || self.copy_buckets()).await
     }

@@ -87,6 +87,14 @@ fn keeps_history(source: &Bucket, target: &Bucket) -> bool {
         && target.settings.versioning() != Versioning::Off
 }
 
+/// Runs a step on buckets that have just been read. If one of them is gone by now, that is a conflict, and the next comparison decides.
+async fn unless_deleted<T>(step: impl Future<Output = Outcome<T>>) -> Outcome<T> {
+    step.await.map_err(|failure| match failure.code() {
+        ExitCode::NotFound => Failure::new(ExitCode::Conflict, failure.message()),
+        _ => failure,
+    })
+}
+
 impl Mirror<'_> {
     fn range(client: &Client, bucket: &BucketName) -> KeyRange {
         // A key that fails is queued again, so it needs no retries of its own.
@@ -110,7 +118,7 @@ impl Mirror<'_> {
         }
         let pinned = pinned_names(&wanted);
         let checks = wanted.iter().zip(&pinned).map(|(it, pinned)| self.check_bucket(it, pinned));
-        let found = join_all(checks).await;
+        let found = join_all(checks.map(unless_deleted)).await;
         for (source, checked) in wanted.iter().zip(&found) {
             let Err(failure) = checked else { continue };
             // A bucket that has never passed the check may be the one to show that source and target are swapped.
@@ -139,7 +147,9 @@ impl Mirror<'_> {
         let mut refusal = Ok(());
         for ((source, pinned), found) in wanted.iter().zip(&pinned).zip(found) {
             let followed = match found {
-                Ok(found) => self.follow_bucket(source, pinned, found, &disks).await,
+                Ok(found) => {
+                    unless_deleted(self.follow_bucket(source, pinned, found, &disks)).await
+                }
                 Err(failure) => Err(failure),
             };
             match followed {
