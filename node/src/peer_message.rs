@@ -675,6 +675,8 @@ wire_struct! {
         pub digests: bool = false,
         /// Leave out tombstones and expired keys. Older releases return them.
         pub live_only: bool = false,
+        /// Also leave out the keys whose newest version is a delete marker. Older releases return them.
+        pub current_only: bool = false,
     }
 }
 

@@ -14,7 +14,7 @@ use std::sync::Arc;
 use kvorum_protocol::{Record, SetDigest, Version, VersionSet};
 use kvorum_ring::PartitionId;
 
-pub use self::key_order::OrderedRange;
+pub use self::key_order::{KeyFilter, OrderedRange};
 use crate::limits;
 use crate::log::{Location, SegmentId};
 use crate::random::mix;
@@ -37,6 +37,8 @@ pub struct IndexEntry {
     pub value_bytes: u64,
     /// Whether an upload of the key is open.
     pub has_uploads: bool,
+    /// Whether the newest version is a delete marker. Never set in entries of an earlier release.
+    pub is_marked_deleted: bool,
     /// When the last live value expires, in milliseconds since 1970. `None` if a value never expires, no value is live, or an upload is
     /// open.
     pub expires_at_ms: Option<u64>,
@@ -85,11 +87,11 @@ impl IndexEntry {
         self.expires_at_ms.is_some_and(|at_ms| at_ms <= wall_ms)
     }
 
-    /// Whether two entries describe the same contents, ignoring sequence, location, head and a marker's range.
+    /// Whether two entries describe the same contents, ignoring sequence, location, a marker's range, and what earlier releases lack.
     pub(crate) fn has_same_contents(&self, other: &IndexEntry) -> bool {
-        let IndexEntry { sequence, location, state, head, .. } = *self;
+        let IndexEntry { sequence, location, state, head, is_marked_deleted, .. } = *self;
         self.is_removed() == other.is_removed()
-            && *self == IndexEntry { sequence, location, state, head, ..*other }
+            && *self == IndexEntry { sequence, location, state, head, is_marked_deleted, ..*other }
     }
 
     /// Compares two copies of a removal marker: true if this one covers more segments, as it does after recovery has rewritten it. The
@@ -337,6 +339,7 @@ pub(crate) fn digested_entry(
         values,
         value_bytes,
         has_uploads: set.uploads().next().is_some(),
+        is_marked_deleted: set.is_marked_deleted(),
         expires_at_ms: set.expires_at_ms(),
         digest,
         set_digest: (!record.in_doubt).then(|| set.digest()),
@@ -362,6 +365,7 @@ pub(crate) fn removal_entry(
         values: 0,
         value_bytes: 0,
         has_uploads: false,
+        is_marked_deleted: false,
         expires_at_ms: None,
         digest: 0,
         set_digest: None,

@@ -332,7 +332,7 @@ impl Index for MemoryIndex {
         let mut found = Vec::new();
         let mut ordered = Vec::new();
         self.scan(&[], &mut |key, entry| {
-            let listed = Listed::of(key, entry).filter(|it| range.tombstones || !it.is_tombstone);
+            let listed = Listed::of(key, entry).filter(|it| range.filter.passes(*it));
             if let Some(listed) = listed {
                 write_ordered_key(key, &mut ordered);
                 if ordered.starts_with(range.prefix) && ordered[..] >= *range.start {

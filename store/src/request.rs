@@ -10,9 +10,11 @@ use kvorum_protocol::message::RecentKeys;
 use kvorum_protocol::version::{Ballot, ConditionalWrite, Floor};
 use kvorum_protocol::{
     About, BucketName, Change, Dot, EncodedSet, Key, OperationId, RecordKey, Replaces, Run,
-    SetDigest, Space, Upload,
+    SetDigest, Space, Upload, VersionSet,
 };
 use kvorum_ring::{ClassId, KeyHash, NodeId, PartitionId};
+
+use crate::index::summary_at;
 
 /// The engine's id for a request, echoed in its events.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
@@ -439,9 +441,16 @@ pub struct ScanRange {
     pub digests: bool,
     /// Whether tombstones and expired keys are left out.
     pub live_only: bool,
+    /// Whether a key whose newest version is a delete marker counts as a tombstone. An index entry of an earlier release does not show that.
+    pub current_only: bool,
 }
 
 impl ScanRange {
+    /// The number of values that the scan sees in a set at `wall_ms`, and their bytes.
+    pub(crate) fn summary(&self, set: &VersionSet, wall_ms: u64) -> (u16, u64) {
+        if self.current_only && set.is_marked_deleted() { (0, 0) } else { summary_at(set, wall_ms) }
+    }
+
     /// A page of all keys and tombstones that a node has of a bucket as an owner.
     pub fn of_bucket(
         class: ClassId,
@@ -463,6 +472,7 @@ impl ScanRange {
             delimiter: Bytes::new(),
             digests: false,
             live_only: false,
+            current_only: false,
         }
     }
 }

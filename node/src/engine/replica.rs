@@ -492,6 +492,7 @@ pub(crate) fn store_range(range: PeerScan) -> ScanRange {
         delimiter: range.delimiter,
         digests: range.digests,
         live_only: range.live_only,
+        current_only: range.current_only,
     }
 }
 

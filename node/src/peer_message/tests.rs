@@ -276,6 +276,7 @@ fn range() -> PeerScan {
         delimiter: Bytes::new(),
         digests: false,
         live_only: false,
+        current_only: false,
     }
 }
 

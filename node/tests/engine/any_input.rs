@@ -436,6 +436,25 @@ impl World {
         self.dice.pick(&[clock.clone(), clock, ask, prune])
     }
 
+    fn scan(&mut self, deadline_ms: u32) -> PeerMessage {
+        let range = PeerScan {
+            class: ClassId(0),
+            partitions: vec![self.record().partition],
+            bucket: bucket(),
+            prefix: Bytes::new(),
+            after: None,
+            limit: 9,
+            siblings_only: false,
+            unexpired_only: false,
+            uploads_only: false,
+            delimiter: Bytes::new(),
+            digests: false,
+            live_only: false,
+            current_only: false,
+        };
+        PeerMessage::Scan { scan: 0, range: Box::new(range), deadline_ms }
+    }
+
     fn message(&mut self, token: u64) -> PeerMessage {
         let (reason, deadline_ms) = (self.refusal(), self.dice.pick(&[0, 1, 5_000]));
         if self.dice.one_in(8) {
@@ -472,23 +491,7 @@ impl World {
                 let response = self.dice.pick(&[Response::Done(Nothing {}), error]);
                 PeerMessage::Forwarded { response: Box::new(response), stamp: 0 }
             }
-            9 => {
-                let range = PeerScan {
-                    class: ClassId(0),
-                    partitions: vec![self.record().partition],
-                    bucket: bucket(),
-                    prefix: Bytes::new(),
-                    after: None,
-                    limit: 9,
-                    siblings_only: false,
-                    unexpired_only: false,
-                    uploads_only: false,
-                    delimiter: Bytes::new(),
-                    digests: false,
-                    live_only: false,
-                };
-                PeerMessage::Scan { scan: 0, range: Box::new(range), deadline_ms }
-            }
+            9 => self.scan(deadline_ms),
             _ => {
                 let entries = vec![PeerEntry {
                     key: self.key(),

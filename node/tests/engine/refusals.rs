@@ -223,6 +223,7 @@ fn a_replica_scans_no_partition_twice_for_one_question() {
             delimiter: Bytes::new(),
             digests: false,
             live_only: false,
+            current_only: false,
         });
         let message = PeerMessage::Scan { scan: 0, range, deadline_ms: 1_000 };
         cluster.in_flight.push(Flight { from: 0, to: 1, token: 5, epoch: 0, message });

@@ -85,6 +85,12 @@ impl VersionSet {
         self.newest().filter(|(dot, _)| !self.entry(*dot).is_marker)
     }
 
+    /// Whether the newest version is a delete marker.
+    pub fn is_marked_deleted(&self) -> bool {
+        let has_history = self.agreement().is_some_and(|it| !it.history.is_empty());
+        has_history && self.newest().is_some_and(|(dot, _)| self.entry(*dot).is_marker)
+    }
+
     /// The version or delete marker with the highest revision.
     fn newest(&self) -> Option<&(Dot, Version)> {
         self.written().max_by_key(|(dot, _)| dot.counter)

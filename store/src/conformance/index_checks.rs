@@ -7,8 +7,8 @@ use kvorum_protocol::SetDigest;
 use kvorum_ring::PartitionId;
 
 use crate::index::{
-    EntryState, EntrySum, Index, IndexBatch, IndexEntry, IndexKey, IndexOpener, OrderedRange,
-    Sentinel, visit_all,
+    EntryState, EntrySum, Index, IndexBatch, IndexEntry, IndexKey, IndexOpener, KeyFilter,
+    OrderedRange, Sentinel, visit_all,
 };
 use crate::log::{Location, SegmentId};
 use crate::random::Stream;
@@ -37,6 +37,7 @@ fn entry(sequence: u64) -> IndexEntry {
         values: 1,
         value_bytes: 12,
         has_uploads: false,
+        is_marked_deleted: false,
         expires_at_ms: sequence.is_multiple_of(2).then_some(sequence << 20),
         digest: u128::from(sequence) << 64,
         set_digest: (sequence % 3 == 1).then_some(SetDigest([sequence as u8; 16])),
@@ -153,8 +154,8 @@ fn random_batches_match_a_sorted_map<O: IndexOpener>(mut opener: O) {
     assert_eq!(found, model.into_iter().collect::<Vec<_>>());
 }
 
-/// Whether each ordered key's record in a partition is a tombstone.
-type OrderModel = BTreeMap<(Vec<u8>, PartitionId), bool>;
+/// The entry of each ordered key's record in a partition.
+type OrderModel = BTreeMap<(Vec<u8>, PartitionId), IndexEntry>;
 
 /// A key of one of two buckets. The keys are long enough to fill many pages.
 fn ordered_key(stream: &mut Stream) -> Vec<u8> {
@@ -165,15 +166,23 @@ fn ordered_key(stream: &mut Stream) -> Vec<u8> {
 fn check_random_range(index: &impl Index, model: &OrderModel, stream: &mut Stream) {
     let start = ordered_key(stream);
     let prefix = &start[..3 + stream.below(4) as usize];
-    let range = OrderedRange { prefix, start: &start, tombstones: stream.one_in(2) };
+    let filter = KeyFilter::EACH[stream.below(KeyFilter::EACH.len() as u64) as usize];
+    let range = OrderedRange { prefix, start: &start, filter };
     let mut found = Vec::new();
     let visit = &mut |key: &[u8], partition| {
         found.push((key.to_vec(), partition));
         ControlFlow::Continue(())
     };
     index.scan_ordered(range, visit).unwrap();
-    let expected = model.iter().filter(|((key, _), is_tombstone)| {
-        key.starts_with(prefix) && *key >= start && (range.tombstones || !**is_tombstone)
+    let expected = model.iter().filter(|((key, _), entry)| {
+        let passes = match filter {
+            KeyFilter::All => true,
+            KeyFilter::Live => !entry.holds_nothing(),
+            KeyFilter::Current => !entry.holds_nothing() && !entry.is_marked_deleted,
+            KeyFilter::Siblings => entry.values > 1,
+            KeyFilter::Uploads => entry.has_uploads,
+        };
+        key.starts_with(prefix) && *key >= start && passes
     });
     assert!(found.iter().eq(expected.map(|(record, _)| record)), "{range:?}");
 }
@@ -186,18 +195,21 @@ fn the_second_order_follows_every_change_and_a_restart<O: IndexOpener>(mut opene
         let mut changes = BTreeMap::<IndexKey, Option<IndexEntry>>::new();
         for _ in 0..60 {
             let ordered = ordered_key(&mut stream);
-            let partition = PartitionId([7, 40_000][stream.below(2) as usize]);
+            let partition = PartitionId([7, 90_000][stream.below(2) as usize]);
             let key = [&ordered[..2], &partition.0.to_be_bytes(), &ordered[2..]].concat();
             // The index first fills, then gets mostly tombstones, and then empties.
-            let kind = if stream.one_in(30) { stream.below(4) } else { (number - 1) / 30 };
+            let kind = if stream.one_in(30) { stream.below(7) } else { (number - 1) / 30 };
             let change = match kind {
                 0 => Some(entry(1)),
                 1 => Some(IndexEntry { values: 0, ..entry(1) }),
                 2 => None,
-                _ => Some(entry(3)),
+                3 => Some(entry(3)),
+                4 => Some(IndexEntry { values: 2, is_marked_deleted: true, ..entry(1) }),
+                5 => Some(IndexEntry { values: 2, ..entry(1) }),
+                _ => Some(IndexEntry { values: 0, has_uploads: true, ..entry(1) }),
             };
             match change.filter(|it| !it.is_removed()) {
-                Some(entry) => model.insert((ordered, partition), entry.values == 0),
+                Some(entry) => model.insert((ordered, partition), entry),
                 None => model.remove(&(ordered, partition)),
             };
             changes.insert(key.into(), change);

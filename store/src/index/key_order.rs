@@ -23,22 +23,80 @@ pub struct OrderedRange<'a> {
     pub prefix: &'a [u8],
     /// The lowest ordered key. It begins with `prefix`, or is above all keys that do.
     pub start: &'a [u8],
-    /// Whether the keys that [hold nothing](IndexEntry::holds_nothing) are included.
-    pub tombstones: bool,
+    /// Only the records that pass this.
+    pub filter: KeyFilter,
 }
+
+/// A selection of records. The second order skips the others without reading their entries.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum KeyFilter {
+    /// Every record.
+    All,
+    /// No records that [hold nothing](IndexEntry::holds_nothing).
+    Live,
+    /// The live records whose newest version is no delete marker.
+    Current,
+    /// The records with several live values.
+    Siblings,
+    /// The records with an open upload.
+    Uploads,
+}
+
+impl KeyFilter {
+    /// In the order of their discriminants.
+    pub(crate) const EACH: [KeyFilter; 5] = [
+        KeyFilter::All,
+        KeyFilter::Live,
+        KeyFilter::Current,
+        KeyFilter::Siblings,
+        KeyFilter::Uploads,
+    ];
+
+    pub(crate) fn passes(self, Listed { flags, .. }: Listed) -> bool {
+        match self {
+            KeyFilter::All => true,
+            KeyFilter::Live => flags & TOMBSTONE == 0,
+            KeyFilter::Current => flags & (TOMBSTONE | MARKED_DELETED) == 0,
+            KeyFilter::Siblings => flags & SIBLINGS != 0,
+            KeyFilter::Uploads => flags & UPLOADS != 0,
+        }
+    }
+}
+
+/// The flags of a [`Listed`]. A record with one value has none.
+const TOMBSTONE: u8 = 1;
+const MARKED_DELETED: u8 = 2;
+const SIBLINGS: u8 = 4;
+const UPLOADS: u8 = 8;
 
 /// What the second order knows about a record.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(crate) struct Listed {
     pub(crate) partition: PartitionId,
-    pub(crate) is_tombstone: bool,
+    flags: u8,
 }
 
 impl Listed {
     /// `None` for a removal marker.
     pub(crate) fn of(index_key: &[u8], entry: &IndexEntry) -> Option<Listed> {
         let partition = partition_in(index_key).filter(|_| !entry.is_removed())?;
-        Some(Listed { partition, is_tombstone: entry.holds_nothing() })
+        let flag = |is_set: bool, flag: u8| if is_set { flag } else { 0 };
+        let flags = flag(entry.holds_nothing(), TOMBSTONE)
+            | flag(entry.is_marked_deleted, MARKED_DELETED)
+            | flag(entry.values > 1, SIBLINGS)
+            | flag(entry.has_uploads, UPLOADS);
+        Some(Listed { partition, flags })
+    }
+
+    /// The flags come above the low half of the partition, so that most numbers are short varints.
+    pub(crate) fn to_number(self) -> u64 {
+        let partition = u64::from(self.partition.0);
+        (partition >> 16) << 24 | u64::from(self.flags) << 16 | partition & 0xffff
+    }
+
+    pub(crate) fn from_number(number: u64) -> Listed {
+        let partition = (number >> 24) << 16 | number & 0xffff;
+        Listed { partition: PartitionId(partition as u32), flags: (number >> 16) as u8 }
     }
 }
 

@@ -6,7 +6,6 @@ use kvorum_antientropy::walk::ClassPartition;
 use super::Shard;
 use super::backlog::Region;
 use super::feed::LogReader;
-use crate::index::summary_at;
 use crate::job::{Fingerprinting, LogRead, Overlay, ReadJob, Reading};
 use crate::limits;
 use crate::planted::Planted;
@@ -36,7 +35,7 @@ impl Shard {
             });
             overlay.extend(wanted.map(|entry| Overlay {
                 key: entry.key.to_index_bytes().into(),
-                values: entry.body.record().map(|record| summary_at(&record.set, wall_ms)),
+                values: entry.body.record().map(|record| range.summary(&record.set, wall_ms)),
                 undigested: entry.body.record().filter(|_| range.digests).cloned(),
                 uploads:
                     entry.body.record().map_or(Vec::new(), |record| record.set.uploads().collect()),

@@ -7,7 +7,7 @@ use crate::log::{Location, SegmentId, put_varint, take_varint};
 
 /// The index format version, stored at the start of the sentinel. An index of a version that is not read is rebuilt.
 const VERSION: u8 = 5;
-/// The previous version, which is still read. It differs only in having no [`HEAD`].
+/// The previous version, which is still read. It differs only in having no [`HEAD`] and no [`MARKED`].
 const VERSION_WITHOUT_HEADS: u8 = 4;
 /// Set in an entry's first byte for a removal marker.
 const REMOVED: u8 = 1;
@@ -19,6 +19,8 @@ const UPLOADS: u8 = 4;
 const WHOLE: u8 = 8;
 /// Flag: a [`HeadEntry`] comes last.
 const HEAD: u8 = 16;
+/// Flag: the newest version is a delete marker.
+const MARKED: u8 = 32;
 
 /// Bytes of an encoded sentinel.
 const SENTINEL_BYTES: usize = 1 + 16 + 3 * 8;
@@ -32,6 +34,7 @@ pub fn encode_entry(entry: &IndexEntry, out: &mut Vec<u8>) {
     let flags = if entry.expires_at_ms.is_some() { flags | EXPIRES } else { flags };
     let flags = if entry.has_uploads { flags | UPLOADS } else { flags };
     let flags = if entry.head.is_some() { flags | HEAD } else { flags };
+    let flags = if entry.is_marked_deleted { flags | MARKED } else { flags };
     out.push(if entry.set_digest.is_some() { flags | WHOLE } else { flags });
     put_varint(out, entry.sequence);
     put_varint(out, u64::from(entry.location.segment.0));
@@ -64,7 +67,7 @@ pub fn encode_entry(entry: &IndexEntry, out: &mut Vec<u8>) {
 pub fn decode_entry(bytes: &[u8]) -> Result<IndexEntry, IndexError> {
     let mut reader = Reader { bytes };
     let [flags] = reader.array()?;
-    if flags & !(REMOVED | EXPIRES | UPLOADS | WHOLE | HEAD) != 0 {
+    if flags & !(REMOVED | EXPIRES | UPLOADS | WHOLE | HEAD | MARKED) != 0 {
         return Err(IndexError::Damaged);
     }
     let sequence = reader.varint()?;
@@ -91,6 +94,7 @@ pub fn decode_entry(bytes: &[u8]) -> Result<IndexEntry, IndexError> {
             values,
             value_bytes,
             has_uploads: flags & UPLOADS != 0,
+            is_marked_deleted: flags & MARKED != 0,
             expires_at_ms,
             digest,
             set_digest,

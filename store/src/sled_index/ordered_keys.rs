@@ -1,7 +1,7 @@
 //! The [second order](crate::index::key_order) in memory: a tree of [`Page`]s.
 //!
-//! A key's value is a varint with its partition and its tombstone flag. A key has one partition, but corruption can put a second record of
-//! it into another one, so the value is a list. Each page counts its records that are no tombstones, so that a listing can skip pages.
+//! A key's value is a varint with its partition and its flags. A key has one partition, but corruption can put a second record of it into
+//! another one, so the value is a list. Each page counts its records that pass each filter, so that a listing can skip pages.
 
 use std::collections::BTreeMap;
 use std::ops::{Bound, ControlFlow};
@@ -10,8 +10,8 @@ use kvorum_ring::PartitionId;
 use smallvec::SmallVec;
 
 use super::page::{Page, Scratch};
-use crate::index::OrderedRange;
 use crate::index::key_order::{Listed, partition_in, write_ordered_key};
+use crate::index::{KeyFilter, OrderedRange};
 use crate::limits::ORDERED_PAGE_BYTES;
 use crate::log::{put_varint, take_varint};
 
@@ -19,7 +19,7 @@ use crate::log::{put_varint, take_varint};
 const PAGE_OVERHEAD_BYTES: usize = 160;
 
 /// The most records of one key. Their varints fit into the 255 bytes of a page's value.
-const RECORDS_OF_KEY: usize = 50;
+const RECORDS_OF_KEY: usize = 40;
 
 /// A page's lowest possible key. Most fit inline, so a search follows no pointer out of the tree.
 type PageBound = SmallVec<[u8; 32]>;
@@ -27,8 +27,34 @@ type PageBound = SmallVec<[u8; 32]>;
 #[derive(Debug, Default)]
 struct CountedPage {
     page: Page,
-    /// Its records that are no tombstones.
-    live: usize,
+    counts: Counts,
+}
+
+/// How many records of a page pass each [`KeyFilter`].
+#[derive(Debug, Default)]
+struct Counts([i16; KeyFilter::EACH.len()]);
+
+impl Counts {
+    fn of(page: &Page) -> Counts {
+        let mut counts = Counts::default();
+        page.for_each(|_, value| counts.change(value, 1));
+        counts
+    }
+
+    /// Adds `change` for each record of a key's value.
+    fn change(&mut self, value: &[u8], change: i16) {
+        for record in records_in(value) {
+            for filter in KeyFilter::EACH {
+                if filter.passes(record) {
+                    self.0[filter as usize] += change;
+                }
+            }
+        }
+    }
+
+    fn has_any(&self, filter: KeyFilter) -> bool {
+        self.0[filter as usize] > 0
+    }
 }
 
 #[derive(Debug)]
@@ -43,22 +69,7 @@ pub(super) struct OrderedKeys {
 }
 
 fn records_in(mut value: &[u8]) -> impl Iterator<Item = Listed> {
-    std::iter::from_fn(move || {
-        let number = take_varint(&mut value)?;
-        Some(Listed { partition: PartitionId((number >> 1) as u32), is_tombstone: number & 1 == 1 })
-    })
-}
-
-fn count_live(value: &[u8]) -> usize {
-    records_in(value).filter(|it| !it.is_tombstone).count()
-}
-
-impl CountedPage {
-    fn of(page: Page) -> CountedPage {
-        let mut live = 0;
-        page.for_each(|_, value| live += count_live(value));
-        CountedPage { page, live }
-    }
+    std::iter::from_fn(move || take_varint(&mut value).map(Listed::from_number))
 }
 
 impl OrderedKeys {
@@ -90,18 +101,19 @@ impl OrderedKeys {
             let others = records_in(old).filter(|it| it.partition != partition);
             let mut records = SmallVec::<[Listed; 2]>::from_iter(others.chain(listed));
             records.sort_unstable();
-            for Listed { partition, is_tombstone } in records.into_iter().take(RECORDS_OF_KEY) {
-                put_varint(new, u64::from(partition.0) << 1 | u64::from(is_tombstone));
+            for record in records.into_iter().take(RECORDS_OF_KEY) {
+                put_varint(new, record.to_number());
             }
-            counted.live = counted.live + count_live(new) - count_live(old);
+            counted.counts.change(old, -1);
+            counted.counts.change(new, 1);
         });
         let is_too_large = counted.page.len() > ORDERED_PAGE_BYTES;
         let upper_half = if is_too_large { counted.page.split() } else { None };
         *bytes = *bytes - capacity + counted.page.capacity();
 
         if let Some((bound, page)) = upper_half {
-            let upper = CountedPage::of(page);
-            counted.live -= upper.live;
+            let upper = CountedPage { counts: Counts::of(&page), page };
+            counted.counts = Counts::of(&counted.page);
             *bytes += upper.page.capacity() + PAGE_OVERHEAD_BYTES;
             pages.insert(bound[..].into(), upper);
         } else if counted.page.len() == 0 && !bound.is_empty() {
@@ -118,7 +130,7 @@ impl OrderedKeys {
         let above = self.pages.range::<[u8], _>((Bound::Excluded(range.start), Bound::Unbounded));
         let above = above.take_while(|(bound, _)| bound.starts_with(range.prefix));
         let mut pages = covering.into_iter().chain(above);
-        let (_, counted) = pages.find(|(_, counted)| range.tombstones || counted.live > 0)?;
+        let (_, counted) = pages.find(|(_, counted)| counted.counts.has_any(range.filter))?;
         Some((counted.page.clone(), pages.next().map(|(bound, _)| bound.to_vec())))
     }
 }
@@ -133,7 +145,7 @@ pub(super) fn visit_page(
         if !key.starts_with(range.prefix) {
             return ControlFlow::Break(());
         }
-        let mut wanted = records_in(value).filter(|it| range.tombstones || !it.is_tombstone);
+        let mut wanted = records_in(value).filter(|it| range.filter.passes(*it));
         wanted.try_for_each(|it| visit(key, it.partition))
     })
 }
@@ -142,6 +154,8 @@ pub(super) fn visit_page(
 mod tests {
     use super::*;
     use crate::index::key_order::write_index_key;
+    use crate::index::{EntryState, IndexEntry, removal_entry};
+    use crate::log::{Location, SegmentId};
 
     const BUCKET: &[u8] = b"\0\0\x01b";
 
@@ -150,7 +164,13 @@ mod tests {
         let ordered = [BUCKET, format!("photos/{number:08}").as_bytes()].concat();
         let mut key = Vec::new();
         write_index_key(&ordered, partition, &mut key);
-        order.set(&key, is_tombstone.map(|is_tombstone| Listed { partition, is_tombstone }));
+        let location = Location { segment: SegmentId(0), offset: 0, length: 0 };
+        let entry = is_tombstone.map(|is_tombstone| IndexEntry {
+            state: EntryState::Record,
+            values: (!is_tombstone).into(),
+            ..removal_entry(SegmentId(0), 0, location)
+        });
+        order.set(&key, entry.and_then(|entry| Listed::of(&key, &entry)));
     }
 
     #[test]
@@ -176,7 +196,7 @@ mod tests {
         for number in (0..5_000).filter(|number| *number != 4_000) {
             set(&mut order, number, Some(true));
         }
-        let range = OrderedRange { prefix: BUCKET, start: BUCKET, tombstones: false };
+        let range = OrderedRange { prefix: BUCKET, start: BUCKET, filter: KeyFilter::Live };
         let (page, rest) = order.first_page(range).unwrap();
         let mut found = Vec::new();
         let _ = visit_page(&page, range, &mut |key, _| {

@@ -62,6 +62,7 @@ fn entry(sequence: u64) -> IndexEntry {
         values: 1,
         value_bytes: 9,
         has_uploads: false,
+        is_marked_deleted: false,
         expires_at_ms: None,
         digest: 3,
         set_digest: Some(SetDigest([4; 16])),
@@ -181,6 +182,7 @@ fn entry_of(state: EntryState, expires_at_ms: Option<u64>) -> IndexEntry {
         values: 2,
         value_bytes: 300 << 30,
         has_uploads: expires_at_ms.is_none(),
+        is_marked_deleted: expires_at_ms.is_none(),
         expires_at_ms,
         digest: 7 << 100,
         set_digest: expires_at_ms.map(|_| SetDigest([9; 16])),
@@ -231,7 +233,7 @@ fn cut_surplus_and_unknown_bytes_are_damage_and_never_a_panic() {
     bytes.push(0);
     assert_eq!(decode_entry(&bytes), Err(IndexError::Damaged));
     bytes.pop();
-    bytes[0] |= 32;
+    bytes[0] |= 64;
     assert_eq!(decode_entry(&bytes), Err(IndexError::Damaged));
     assert_eq!(
         decode_entry(&[1, 0, 255, 255, 255, 255, 255, 255, 255, 255, 255, 255]),

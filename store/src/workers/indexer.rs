@@ -464,6 +464,7 @@ mod tests {
             values: 1,
             value_bytes: 1,
             has_uploads: false,
+            is_marked_deleted: false,
             expires_at_ms: None,
             digest: 1,
             set_digest: None,

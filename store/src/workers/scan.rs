@@ -1,7 +1,7 @@
 //! Lists a page of a bucket's keys: the lowest among the unindexed ones, and those in the index's second order.
 //!
-//! The cost follows the page, and not the number of partitions or keys. Keys that do not match are the exception: those of other
-//! partitions, expired ones, and those that a filter rejects. A page ends early once it has examined too many.
+//! The cost follows the page, and not the number of partitions or keys. The exceptions are the keys of other partitions, and expired
+//! ones. A page ends early once it has examined too many.
 
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
@@ -13,7 +13,7 @@ use kvorum_ring::PartitionId;
 use super::Reader;
 use crate::files::Files;
 use crate::index::key_order::{write_index_key, write_ordered_key};
-use crate::index::{Index, IndexEntry, IndexError, OrderedRange, summary_at};
+use crate::index::{Index, IndexEntry, IndexError, KeyFilter, OrderedRange};
 use crate::job::Overlay;
 use crate::limits;
 use crate::log::Logged;
@@ -33,12 +33,18 @@ impl<F: Files, I: Index> Reader<F, I> {
         page.add_unindexed(&bucket, overlay);
 
         let prefix = bucket.ordered(&range.prefix);
-        let tombstones = range.wanted == Wanted::Keys && !page.live_only;
+        let filter = match range.wanted {
+            Wanted::Keys if !page.live_only => KeyFilter::All,
+            Wanted::Keys if range.current_only => KeyFilter::Current,
+            Wanted::Keys => KeyFilter::Live,
+            Wanted::Siblings => KeyFilter::Siblings,
+            Wanted::Uploads => KeyFilter::Uploads,
+        };
         // Appending a zero gives the lowest key above another one.
         let after = range.after.as_ref().map(|it| bucket.ordered(&[it.as_bytes(), &[0]].concat()));
         let mut next = Some(after.unwrap_or_default().max(prefix.clone()));
         while let Some(start) = next {
-            let keys = OrderedRange { prefix: &prefix, start: &start, tombstones };
+            let keys = OrderedRange { prefix: &prefix, start: &start, filter };
             let represented = self.add_indexed(range, keys, &bucket, overlay, &mut page)?;
             next = represented.map(|prefix| bucket.behind(&prefix));
         }
@@ -102,7 +108,7 @@ impl<F: Files, I: Index> Reader<F, I> {
                 let record = RecordKey { space, class, partition, bucket, key: key.clone() };
                 // For an unreadable record, keep the index's counts. A later read reports the corruption.
                 if let Ok(Logged::Record(record)) = self.read(&record, &entry) {
-                    counted.values = summary_at(&record.set, wall_ms);
+                    counted.values = range.summary(&record.set, wall_ms);
                     counted.uploads = record.set.uploads().collect();
                 }
             }
@@ -145,7 +151,8 @@ impl Counted {
         entry: IndexEntry,
         wall_ms: u64,
     ) -> Counted {
-        let values = match entry.has_expired(wall_ms) {
+        let is_hidden = range.current_only && entry.is_marked_deleted;
+        let values = match is_hidden || entry.has_expired(wall_ms) {
             true => (0, 0),
             false => (entry.values, entry.value_bytes),
         };

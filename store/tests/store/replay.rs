@@ -46,6 +46,7 @@ fn names(store: &mut Store) -> Vec<String> {
         delimiter: Bytes::new(),
         digests: false,
         live_only: false,
+        current_only: false,
     };
     let token = store.submit(|token| StoreRequest::Scan { token, range });
     while store.outcome(token).scanned.is_none() {

@@ -26,6 +26,7 @@ fn range(partitions: &[u32], prefix: &str, after: Option<Key>, limit: u32) -> Sc
         delimiter: Bytes::new(),
         digests: false,
         live_only: false,
+        current_only: false,
     }
 }
 
@@ -313,4 +314,22 @@ fn a_page_of_live_keys_examines_no_tombstones() {
     let page = store.outcome(token).scanned.unwrap().unwrap();
     assert_eq!(Vec::from_iter(page.keys.iter().map(|it| it.key.to_string())), ["k290", "k291"]);
     assert!(page.more);
+}
+
+#[test]
+fn a_page_of_siblings_or_uploads_examines_no_other_keys() {
+    let mut store = examining(16);
+    for number in 100..300 {
+        store.put(&format!("k{number}"), "v");
+        store.settle();
+    }
+    store.pass_ms(60_000);
+    store.settle();
+    for wanted in [Wanted::Siblings, Wanted::Uploads] {
+        let range = ScanRange { wanted, ..range(&[0, 1, 2, 3], "", None, 2) };
+        let token = store.submit(|token| StoreRequest::Scan { token, range });
+        store.settle();
+        let page = store.outcome(token).scanned.unwrap().unwrap();
+        assert!(page.keys.is_empty() && !page.more, "{page:?}");
+    }
 }

@@ -235,6 +235,7 @@ fn what_has_expired_is_listed_no_more_and_later_found_with_the_tombstones() {
             delimiter: Default::default(),
             digests: false,
             live_only: false,
+            current_only: false,
         };
         let token = store.submit(|token| StoreRequest::Scan { token, range });
         store.settle();

@@ -69,6 +69,7 @@ fn scan(store: &mut Store, wanted: Wanted) -> Vec<(String, u16, u64, Vec<Upload>
         delimiter: Bytes::new(),
         digests: false,
         live_only: false,
+        current_only: false,
     };
     let token = store.submit(|token| StoreRequest::Scan { token, range });
     store.settle();

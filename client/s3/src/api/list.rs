@@ -248,6 +248,33 @@ impl Query {
         Some(objects)
     }
 
+    /// The listings of the bucket's open uploads after a key and an upload id. A record's name is the key, a zero, and the id in hex digits.
+    fn upload_scans(
+        &self,
+        call: &Call,
+        (marker, id): (&str, &str),
+        is_public: bool,
+    ) -> S3Result<Vec<Scan>> {
+        // The nodes can roll up the records unless the delimiter can match after the key, or the caller may not see all of them.
+        let can_follow_key = |character: char| character == '\0' || character.is_ascii_hexdigit();
+        let delimiter = self.delimiter.clone();
+        let delimiter = delimiter.filter(|it| !is_public && !it.ends_with(can_follow_key));
+        let start = multipart::open_prefix(&self.bucket);
+        let after = match self.prefix_of(marker) {
+            Some(prefix) if delimiter.is_some() => format!("{start}{prefix}"),
+            // `~` is above all hex digits, so it skips all uploads of the marker's key.
+            _ if id.is_empty() => format!("{start}{marker}\0~"),
+            _ => format!("{start}{marker}\0{id}"),
+        };
+        let mut scans = Vec::new();
+        for state in call.gateway.catalog.upload_states(&self.bucket) {
+            let mut scan = Scan::new(state, &format!("{start}{}", self.prefix), false);
+            scan.request = scan.request.delimiter(delimiter.clone().unwrap_or_default());
+            scans.push(scan.after(&after, self.most)?);
+        }
+        Ok(scans)
+    }
+
     /// Where the next page begins. Unlike `null`, a revision still has a place in the history once the client has removed its version.
     fn marker_after(&self, version: &KeyVersion) -> String {
         match self.bucket.is_consensus() {
@@ -402,24 +429,24 @@ pub(super) async fn list_multipart_uploads(
     let marker = input.key_marker.unwrap_or_default();
     let start = multipart::open_prefix(&query.bucket);
     let id = input.upload_id_marker.unwrap_or_default();
-    // Upload ids are hex digits, so `~` skips all uploads of the marker's key.
-    let after = format!("{start}{marker}\0{}", if id.is_empty() { "~" } else { &id });
-    let mut scans = Vec::new();
-    for state in call.gateway.catalog.upload_states(&query.bucket) {
-        let scan = Scan::new(state, &format!("{start}{}", query.prefix), false);
-        scans.push(scan.after(&after, query.most)?);
-    }
     let is_public = !call.is_granted_to_key(&input.bucket, Need::List(&query.prefix));
+    let mut scans = query.upload_scans(&call, (&marker, &id), is_public)?;
     let mut page: Vec<Entry<ListedUpload>> = Vec::new();
     while page.len() <= query.most
         && let Some(record) = Scan::next_of(&mut scans).await?
     {
+        let previous = page.last().map_or(&marker, |entry| &entry.name);
+        if record.versions.is_empty() {
+            let prefix = object::name(&record.key).and_then(|name| name.strip_prefix(&start));
+            let is_new = |prefix: &&str| *prefix > previous.as_str();
+            page.extend(prefix.filter(is_new).map(Entry::common_prefix));
+            continue;
+        }
         let Some((key, id, begun_ms)) = multipart::listed(&query.bucket, &record) else { continue };
         let may_use = |it: &KeyVersion| multipart::may_use(&call, &query.bucket, key, &it.value);
         if is_public && !record.versions.iter().any(may_use) {
             continue;
         }
-        let previous = page.last().map_or(&marker, |entry| &entry.name);
         match query.prefix_of(key) {
             // This page or an earlier one has the prefix already.
             Some(prefix) if prefix <= previous.as_str() => {}

@@ -73,6 +73,12 @@ impl Listing {
         Rollup::new(&self.prefix, &self.delimiter, self.after.as_ref())
     }
 
+    /// Whether the listing omits a key whose newest version is a delete marker.
+    fn hides_marked_keys(&self) -> bool {
+        let shows_current = matches!(self.detail, Detail::Sizes | Detail::Metadata);
+        self.rule == MergeRule::Consensus && shows_current
+    }
+
     /// The number of a partition's owners that must answer.
     fn needed(&self, turn: &Turn<'_>, partition: PartitionId) -> usize {
         if !self.scans_all_owners {
@@ -251,6 +257,7 @@ impl List {
             delimiter: self.listing.delimiter.clone(),
             digests: self.listing.r > 1 || self.listing.detail == Detail::Digests,
             live_only: self.listing.wanted == Wanted::Keys,
+            current_only: self.listing.hides_marked_keys(),
         };
         if *node == turn.me {
             turn.store(StoreRequest::Scan { token: turn.token, range: store_range(range) });
