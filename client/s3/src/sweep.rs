@@ -10,7 +10,7 @@ use std::sync::atomic::Ordering;
 use futures_util::{TryStreamExt, stream};
 use kvorum_client::Bucket;
 use kvorum_protocol::message::{KeyVersion, KeyVersions};
-use kvorum_protocol::{RequestError, VersionEdit};
+use kvorum_protocol::{RequestError, VersionEdit, Versioning};
 use s3s::dto::LifecycleRule;
 use s3s::{S3Error, S3Result};
 use tokio::time::{Instant, sleep, sleep_until};
@@ -93,9 +93,11 @@ struct Sweep<'a> {
 impl Sweep<'_> {
     async fn run(&self) -> S3Result<()> {
         let rules = self.rules().await?;
-        let expiring = rules
-            .iter()
-            .filter(|it| it.expiration.is_some() || it.noncurrent_version_expiration.is_some());
+        let has_versions = self.bucket.settings.versioning() != Versioning::Off;
+        let expiring = rules.iter().filter(|rule| {
+            rule.expiration.is_some()
+                || has_versions && rule.noncurrent_version_expiration.is_some()
+        });
         let mut prefixes =
             Vec::from_iter(expiring.map(|rule| filter(rule).prefix.unwrap_or_default()));
         prefixes.sort();
