@@ -506,6 +506,7 @@ impl Engine {
             rebuild: Guarded::new(&mut self.rebuild),
             tombstone_gc: Guarded::new(&mut self.tombstone_gc),
             undecided: Guarded::new(&mut self.undecided),
+            archive_gc: Guarded::new(&mut self.archive_gc),
             events: Guarded::new(&mut self.events),
             response: None,
             outcome: None,

@@ -2,9 +2,10 @@
 
 import os
 import random
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
-from harness import KV, MIB, until
+from harness import KV, MIB, metrics, until
 
 from kvorum import upload
 
@@ -145,3 +146,17 @@ def test_status_warns_before_a_key_is_full(cluster):
     assert b"state of bucket docs has 900 versions" in site.run(KV, "status").stdout
     docs.delete_version(b"state", docs.versions(b"state")[-1].revision)
     assert site.doc("status")["long_histories"] == []
+
+
+def test_contents_are_collected_if_their_version_is_removed_while_they_are_archived(cluster):
+    site = cluster(3)
+    docs = versioned(site)
+
+    def put_and_remove(_):
+        for _ in range(40):
+            docs.delete_version(b"key", docs.put(b"key", random.randbytes(20_000)).revision)
+
+    with ThreadPoolExecutor(4) as pool:
+        list(pool.map(put_and_remove, range(4)))
+    admin = f"http://127.0.0.1:{site.nodes['n1']['admin_port']}"
+    until(lambda: metrics(admin)["kvorum_store_live_bytes"] < 150_000, 120)

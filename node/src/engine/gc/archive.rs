@@ -1,7 +1,7 @@
 //! Deletes the archived contents of removed versions.
 //!
-//! Each owner's store gives notice when a record loses an archived version, and the first reachable owner acts on it. Notices are kept only in
-//! memory, and contents may arrive after their version was removed. So once a day, a *sweep* takes all archived contents as notices.
+//! Each owner's store gives notice when a record loses an archived version, and the first reachable owner acts on it. A version may also be
+//! removed while a write stores its contents, which only that write's coordinator notices. Notices are kept only in memory. So once a day, a *sweep* takes all archived contents as notices.
 //!
 //! A notice proves nothing, because the removal may never be chosen. Contents are deleted only if a linearizable read lacks their version.
 
@@ -14,7 +14,7 @@ use kvorum_protocol::message::{
 };
 use kvorum_protocol::version::ArchiveId;
 use kvorum_protocol::{
-    BucketName, Key, OperationId, RecordKey, Replaces, Versioning, limits as bounds,
+    BucketName, Key, OperationId, RecordKey, Replaces, VersionSet, Versioning, limits as bounds,
 };
 use kvorum_ring::{ClassId, PartitionId};
 use kvorum_store::{Now, ScanPage, ScanRange, StoreEvent, StoreRequest, Token};
@@ -26,8 +26,15 @@ use crate::engine::planted::Planted;
 use crate::engine::request::archive::RequestQueue;
 use crate::limits;
 
-/// For each key, the versions that may have been removed.
-type Notices = BTreeMap<RecordKey, BTreeSet<ArchiveId>>;
+type Notices = BTreeMap<RecordKey, Notice>;
+
+/// The versions of a key that may have been removed.
+#[derive(Clone, Debug, Default)]
+struct Notice {
+    ids: BTreeSet<ArchiveId>,
+    /// The other owners do not know of them all.
+    is_only_here: bool,
+}
 
 /// The notices that wait, and the machines that work on the earlier ones.
 #[derive(Clone, Debug, Default)]
@@ -44,8 +51,27 @@ pub(crate) struct ArchiveGc {
 impl ArchiveGc {
     pub(crate) fn note(&mut self, now: Now, key: RecordKey, id: ArchiveId) {
         if self.count < limits::ARCHIVE_NOTICES {
-            self.count += usize::from(self.notices.entry(key).or_default().insert(id));
+            self.count += usize::from(self.notices.entry(key).or_default().ids.insert(id));
             self.due_ns.get_or_insert(now.after_ms(limits::ARCHIVE_NOTICE_MS));
+        }
+    }
+
+    /// Takes the contents that a write has stored, and the state that it has then found or made.
+    pub(crate) fn note_stored(
+        &mut self,
+        now: Now,
+        key: &RecordKey,
+        stored: &[ArchiveId],
+        set: &VersionSet,
+    ) {
+        for id in stored {
+            if set.versions().iter().any(|version| ArchiveId::of(version) == *id) {
+                continue;
+            }
+            self.note(now, key.detached(), *id);
+            if let Some(notice) = self.notices.get_mut(key) {
+                notice.is_only_here = true;
+            }
         }
     }
 
@@ -158,11 +184,11 @@ impl Collection {
     fn queue_reads(&mut self, turn: &Turn<'_>) {
         self.purposes.clear();
         while self.purposes.len() < limits::ARCHIVE_REQUESTS
-            && let Some((key, ids)) = self.notices.pop_first()
+            && let Some((key, Notice { ids, is_only_here })) = self.notices.pop_first()
         {
             if Planted::ArchiveCollectedUnread.is_armed(turn.planted) {
                 self.queue_deletes(turn, (key, ids), &[]);
-            } else if is_responsible(turn, key.class, key.partition) {
+            } else if is_only_here || is_responsible(turn, key.class, key.partition) {
                 let (bucket, options) = (key.bucket.clone(), RequestOptions::new(OperationId(0)));
                 let get = GetVersions { bucket, key: key.key.clone(), revision: None, options };
                 self.queue(Request::GetVersions(get), Purpose::Read(key, ids));
@@ -216,7 +242,7 @@ impl Collection {
         let (bucket, class) = self.unswept.last().expect("it was scanned");
         for (key, id) in page.keys.iter().filter_map(|scanned| ArchiveId::split(&scanned.key)) {
             let key = RecordKey::new(*class, turn.view.layout().partitions(), bucket.clone(), key);
-            self.notices.entry(key).or_default().insert(id);
+            self.notices.entry(key).or_default().ids.insert(id);
         }
         let last = page.through.or_else(|| Some(page.keys.last()?.key.clone()));
         self.after = last.filter(|_| page.more);

@@ -29,6 +29,7 @@ use crate::engine::cluster::peers::Peers;
 use crate::engine::cluster::view::ClusterView;
 use crate::engine::effect::Effect;
 use crate::engine::epochs::Epochs;
+use crate::engine::gc::archive::ArchiveGc;
 use crate::engine::gc::tombstones::TombstoneGc;
 use crate::engine::gc::upload_state::{Undecided, Verdict};
 use crate::engine::kernel::events::{EventKey, Events, KeyHistory};
@@ -239,6 +240,7 @@ pub(crate) struct Turn<'a> {
     pub(crate) rebuild: Guarded<'a, Rebuild>,
     pub(crate) tombstone_gc: Guarded<'a, TombstoneGc>,
     pub(crate) undecided: Guarded<'a, Undecided>,
+    pub(crate) archive_gc: Guarded<'a, ArchiveGc>,
     pub(crate) events: Guarded<'a, Events>,
     pub(crate) effects: Guarded<'a, VecDeque<Effect>>,
     pub(crate) response: Option<Response>,

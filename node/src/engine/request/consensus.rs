@@ -24,6 +24,7 @@ use crate::catalog::intent::unavailable;
 use crate::engine::cluster::peers::Peers;
 use crate::engine::cluster::quorum::Owners;
 use crate::engine::cluster::view::Place;
+use crate::engine::gc::archive::ArchiveGc;
 use crate::engine::kernel::machine::{Machine, Progress, Turn, Writes, remaining_ms, small};
 use crate::engine::planted::{self, Planted};
 use crate::engine::request::archive::load::Load;
@@ -210,6 +211,7 @@ impl Consensus {
             }
             Some(Ended::Chosen(chosen)) => {
                 self.note_missed(turn, &chosen);
+                self.note_archived(turn, &chosen);
                 let response = match (self.response(turn, &chosen), &self.request) {
                     (Err(error), _) => return self.handle_error(turn, error),
                     // Linearizability includes the session guarantees, so the token need not change.
@@ -247,6 +249,14 @@ impl Consensus {
         }
         let ended = self.paxos.start(turn, true);
         self.follow(turn, ended)
+    }
+
+    /// Lets archive GC find the contents that this write has stored for versions that were removed meanwhile.
+    fn note_archived(&self, turn: &mut Turn<'_>, chosen: &Chosen) {
+        let stored = self.paxos.write.as_ref().and_then(|write| write.archived.as_deref());
+        if let Some((stored, set)) = stored.zip(chosen.set.as_ref()) {
+            turn.archive_gc.write(self).note_stored(turn.now, &self.paxos.place.key, stored, set);
+        }
     }
 
     /// Remembers a write for the catch-up of the owners that are down.
@@ -448,6 +458,7 @@ fn revision_of(decision: Decision, wall_ms: u64) -> Result<u64, RequestError> {
 }
 
 impl Writes<AntiEntropy> for Consensus {}
+impl Writes<ArchiveGc> for Consensus {}
 impl Writes<Peers> for Consensus {}
 
 impl Machine for Consensus {
