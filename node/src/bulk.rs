@@ -436,6 +436,7 @@ impl Bulk {
     #[must_use]
     pub fn with_new_disk(mut self, is_new: bool) -> Bulk {
         self.startup.set_new_disk(is_new);
+        self.holder.set_keeps_garbage(is_new && !self.holder.inventory().is_empty());
         self
     }
 
@@ -676,6 +677,10 @@ impl Bulk {
                 Step::Poll(peers) => break peers,
             }
         };
+        if self.holder.keeps_garbage() && !self.has_new_disk() {
+            self.holder.set_keeps_garbage(false);
+            self.round.hurry(now);
+        }
         for to in polled {
             let message = BulkMessage::Check { is_full_sync: self.startup.is_in_full_sync() };
             let frame = BulkFrame { task: self.startup.check, number: 0, message };

@@ -289,6 +289,9 @@ pub const REBUILD_REST_MS: u64 = 500;
 /// Milliseconds between tombstone GC sweeps: a small fraction of the grace period.
 pub const GC_EVERY_MS: u64 = 15_000;
 
+/// The longest pause between two counts of tombstones that wait for a node that is down. Each count scans their partition's keys.
+pub const GC_BLOCKED_MS: u64 = 10 * 60 * 1_000;
+
 /// Grace period of a tombstone after all owners hold it, in milliseconds. A request sent before the delete may use its whole deadline, be
 /// retried within the retry window, and be forwarded with a stamp that is still valid.
 pub const GC_REST_MS: u64 =
@@ -366,6 +369,9 @@ pub const ROUND_MS: u64 = 60_000;
 
 /// Passes over the changed uploads in the interval of one round. The pause lets a put finish, and merges the notices of a key's owners.
 pub const URGENT_PASSES_PER_ROUND: u64 = 30;
+
+/// The pause after an urgent visit to an open upload, for each of its parts. Those visits then read ten parts' headers a second at most.
+pub const OPEN_PART_REST_MS: u64 = 100;
 
 /// The duration of the slow pass over all large values, in milliseconds. The next two limits make it shorter for few, and longer for many.
 pub const SLOW_PASS_MS: u64 = 7 * 24 * 60 * 60 * 1_000;

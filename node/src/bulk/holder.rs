@@ -76,8 +76,6 @@ struct PendingJob {
     is_sharing: bool,
     /// The job writes or seals a fragment.
     is_writing: bool,
-    /// The job removes the files of dropped fragments.
-    is_removing: bool,
 }
 
 /// The fragments on this node's disk.
@@ -94,8 +92,14 @@ pub(crate) struct Holder {
     offered: BTreeSet<FragmentName>,
     unsettled: Unsettled,
     is_leaving: bool,
+    /// See [`Holder::keeps_garbage`].
+    keeps_garbage: bool,
     /// Fragments whose files await removal.
     dropped: Vec<FragmentName>,
+    /// The fragments of each job that removes files.
+    removing: BTreeMap<u64, Vec<FragmentName>>,
+    /// Those of the jobs that have failed, and when to try again.
+    unremoved: Option<(Vec<FragmentName>, u64)>,
     /// By job number.
     jobs: BTreeMap<u64, PendingJob>,
     last_job: u64,
@@ -120,7 +124,10 @@ impl Holder {
             offered: BTreeSet::new(),
             unsettled: Unsettled::default(),
             is_leaving: false,
+            keeps_garbage: false,
             dropped: Vec::new(),
+            removing: BTreeMap::new(),
+            unremoved: None,
             jobs: BTreeMap::new(),
             last_job: 0,
             scrub: Scrub::from(first_scrubbed),
@@ -168,6 +175,16 @@ impl Holder {
 
     pub(crate) fn set_leaving(&mut self, is_leaving: bool) {
         self.is_leaving = is_leaving;
+    }
+
+    /// Whether fragment GC has to wait. A node that starts with fragments but with a new log has also lost its catalog. Until all members
+    /// have answered its check, it may be in a second catalog, in which the old buckets seem deleted.
+    pub(crate) fn keeps_garbage(&self) -> bool {
+        self.keeps_garbage
+    }
+
+    pub(crate) fn set_keeps_garbage(&mut self, keeps_garbage: bool) {
+        self.keeps_garbage = keeps_garbage;
     }
 
     pub(crate) fn unsettled(&self) -> &Unsettled {
@@ -518,11 +535,12 @@ impl Holder {
         unsealed.written_ns.saturating_add(options.unsealed_ms.min(most_ms) * NS_PER_MS)
     }
 
-    /// When the next expiry or scrub is due, in monotonic nanoseconds.
+    /// When the next expiry, scrub or repeated removal is due, in monotonic nanoseconds.
     pub(crate) fn next_ns(&self, options: &BulkOptions) -> Option<u64> {
         let expiries = self.unsealed.values().map(|unsealed| self.expiry_ns(unsealed, options));
         let scrub_ns = self.scrub.next_ns(options).filter(|_| !self.held.is_empty());
-        expiries.chain(scrub_ns).min()
+        let removal_ns = self.unremoved.as_ref().map(|(_, at_ns)| *at_ns);
+        expiries.chain(scrub_ns).chain(removal_ns).min()
     }
 
     /// Drops expired unsealed fragments, and returns the next scrub job if one is due.
@@ -535,9 +553,24 @@ impl Holder {
         let idle = self.unsealed.iter().filter(|(_, unsealed)| is_idle(unsealed));
         let idle: Vec<FragmentName> = idle.map(|(name, _)| *name).collect();
         idle.into_iter().for_each(|name| self.lose(name));
+        self.retry_removals(now, options);
         let name = self.scrub.next(now, options, &self.held)?;
         let job = self.next_job(PendingJob { name: Some(name), ..PendingJob::default() });
         Some((job, FragmentJob::Scrub { name }))
+    }
+
+    /// Drops the files again that the disk has failed to remove, unless they are in use again. A link that is being made may be one.
+    fn retry_removals(&mut self, now: Now, options: &BulkOptions) {
+        let Some((mut names, _)) = self.unremoved.take_if(|(_, at_ns)| *at_ns <= now.mono_ns)
+        else {
+            return;
+        };
+        if self.jobs.values().any(|job| job.is_sharing) {
+            self.unremoved = Some((names, now.after_ms(options.round_ms)));
+            return;
+        }
+        names.retain(|name| !self.knows(name));
+        self.dropped.append(&mut names);
     }
 
     /// The next upload after `after` that is not settled, or is in the backlog.
@@ -563,7 +596,7 @@ impl Holder {
         let is_sharing = matches!(job, FragmentJob::Share { .. });
         let is_writing = matches!(job, FragmentJob::Write { .. } | FragmentJob::Seal { .. });
         let requester = Some(requester);
-        self.next_job(PendingJob { requester, name, is_sharing, is_writing, is_removing: false })
+        self.next_job(PendingJob { requester, name, is_sharing, is_writing })
     }
 
     /// Whether a job writes or seals a fragment.
@@ -585,14 +618,14 @@ impl Holder {
     /// Returns a job that removes the files of dropped fragments, if there are any.
     pub(crate) fn remove_dropped(&mut self) -> Option<(u64, FragmentJob)> {
         let names = std::mem::take(&mut self.dropped);
-        let pending = PendingJob { is_removing: true, ..PendingJob::default() };
-        let job = (!names.is_empty()).then(|| self.next_job(pending))?;
+        let job = (!names.is_empty()).then(|| self.next_job(PendingJob::default()))?;
+        self.removing.insert(job, names.clone());
         Some((job, FragmentJob::Remove { names }))
     }
 
     /// Whether visits must wait for the disk. A visit does not wait for its own removals, so many visits could fill the queue of jobs.
     pub(crate) fn is_behind_with_removals(&self) -> bool {
-        self.jobs.values().filter(|job| job.is_removing).count() >= limits::QUEUED_REMOVALS
+        self.removing.len() >= limits::QUEUED_REMOVALS
     }
 
     /// Handles a finished disk job. Returns the reply and its recipient.
@@ -604,6 +637,13 @@ impl Holder {
         options: &BulkOptions,
     ) -> Option<(Requester, BulkMessage)> {
         let PendingJob { requester, name, is_writing, .. } = self.jobs.remove(&job)?;
+        if let Some(mut names) = self.removing.remove(&job) {
+            if matches!(done, FragmentDone::Failed(_)) {
+                let retry = (Vec::new(), now.after_ms(options.round_ms));
+                self.unremoved.get_or_insert(retry).0.append(&mut names);
+            }
+            return None;
+        }
         let answer = match done {
             FragmentDone::Written => BulkMessage::Written,
             // The fragment was dropped meanwhile, and its file is about to be removed.

@@ -16,7 +16,7 @@ use std::ops::Range;
 
 use kvorum_protocol::message::ValueCount;
 use kvorum_protocol::{Actor, PartId};
-use kvorum_ring::{KeyHash, NodeId};
+use kvorum_ring::{KeyHash, NodeId, Preference};
 use kvorum_store::{FragmentListing, FragmentName};
 
 pub(crate) use holder_sets::HolderSet;
@@ -24,6 +24,7 @@ pub(crate) use holder_sets::HolderSet;
 use crate::bulk::inventory::holder_sets::{HolderSets, SetId};
 use crate::bulk::maintenance::targets::{Holdings, pairs};
 use crate::bulk::message::{KeyRange, NamedPlacement, UploadName};
+use crate::bulk::placement::CLASS;
 use crate::engine::planted::Planted;
 use crate::epoch::Epoch;
 
@@ -63,10 +64,16 @@ fn first_word(hasher: &blake3::Hasher) -> u64 {
     u64::from_le_bytes(*hasher.finalize().as_bytes().first_chunk().expect("a hash has 32 bytes"))
 }
 
-/// A hash of all that decides whether a placement is sufficient: the layout, and the nodes that are gone.
+/// A hash of all that decides whether a placement is sufficient: the members, the preference lists of parts, and the nodes that are gone.
+/// A layout that only adds a replication factor has the same.
 fn basis_of(epoch: &Epoch) -> u64 {
     let mut hasher = blake3::Hasher::new();
-    hasher.update(&epoch.layout.name().hash);
+    hasher.update(&rmp_serde::to_vec(epoch.layout.members()).expect("members can be encoded"));
+    for partition in epoch.layout.partitions().partitions() {
+        for node in epoch.layout.preference(CLASS, partition).iter().flat_map(Preference::nodes) {
+            hasher.update(&node.0.to_le_bytes());
+        }
+    }
     for node in &epoch.gone {
         hasher.update(&node.0.to_le_bytes());
     }
@@ -589,6 +596,12 @@ impl Inventory {
 impl Inventory {
     pub(crate) fn set_reachable(&mut self, node: NodeId, is_reachable: bool) {
         self.sets.set_reachable(node, is_reachable);
+    }
+
+    /// Whether an upload has a placement whose holders are all reachable.
+    pub(crate) fn is_placed_in_reach(&self, upload: UploadName) -> bool {
+        let placed = self.status(upload).filter(|status| status.placement.is_some());
+        placed.is_some_and(|status| self.sets.waiting_share(status.holders).known == 0)
     }
 
     pub(crate) fn waiting(&self) -> ValueCount {

@@ -17,7 +17,7 @@ use crate::bulk::tolerance::Policy;
 use crate::engine::ClusterView;
 
 /// The class whose preference lists are used for all parts. It always exists.
-const CLASS: ClassId = ClassId(0);
+pub(super) const CLASS: ClassId = ClassId(0);
 
 /// How many random partitions are tried, to find one whose nodes are all reachable.
 const DRAWS: u32 = 16;

@@ -24,7 +24,8 @@ use kvorum_protocol::{
 use kvorum_ring::{KeyHash, NodeId};
 use kvorum_store::sim_files::SimFiles;
 use kvorum_store::{
-    FragmentDone, FragmentJob, FragmentName, FragmentOptions, FragmentWorker, open_fragments,
+    FragmentDone, FragmentError, FragmentJob, FragmentName, FragmentOptions, FragmentWorker,
+    open_fragments,
 };
 
 use crate::cluster::{bucket, key, node_id, view_of};
@@ -47,6 +48,8 @@ struct Node {
     is_silent: bool,
     /// Its disk completes no job.
     has_hung_disk: bool,
+    /// Its disk refuses to remove files.
+    fails_removals: bool,
     /// The fragment counts that the node last reported to its engine.
     count: Option<FragmentCount>,
     /// Its saved placements, by slice.
@@ -67,6 +70,7 @@ impl Node {
             is_up: true,
             is_silent: false,
             has_hung_disk: false,
+            fails_removals: false,
             count: None,
             placements,
         }
@@ -261,7 +265,12 @@ impl Nodes {
             }
             Flight::Disk { node, job, what } => {
                 if self.nodes[node].is_up && !self.nodes[node].has_hung_disk {
-                    let done = self.nodes[node].worker.run(what);
+                    let done = match what {
+                        FragmentJob::Remove { .. } if self.nodes[node].fails_removals => {
+                            FragmentDone::Failed(FragmentError::Full)
+                        }
+                        what => self.nodes[node].worker.run(what),
+                    };
                     self.sealed += usize::from(matches!(done, FragmentDone::Sealed(_)));
                     self.tell(node, BulkInput::Disk { job, done });
                 }

@@ -150,6 +150,17 @@ fn bug_05_an_owner_that_is_away_holds_its_tombstones_up_and_is_named() {
 }
 
 #[test]
+fn tombstones_that_wait_for_a_node_are_counted_less_and_less_often() {
+    let mut cluster = cluster(3);
+    let (_, owners) = deleted(&mut cluster);
+    cluster.kill(owners[2]);
+    pass(&mut cluster, 70 * EVERY_MS);
+    let now = cluster.now;
+    let rounds = cluster.nodes[owners[0]].engine.tombstones(now).broken_off;
+    assert!((2..=10).contains(&rounds), "{rounds}");
+}
+
+#[test]
 fn bug_04_what_a_fallback_holds_has_to_be_handed_over_first() {
     let mut cluster = cluster(5);
     let key = key("k");

@@ -111,6 +111,8 @@ pub(crate) struct Round {
     next_ns: u64,
     /// A peer has come up or gone down since the last round began.
     is_hurried: bool,
+    /// Open uploads that the urgent pass skips, each until this time.
+    resting: BTreeMap<UploadName, u64>,
     /// Requested visits, which come first, whether or not a round is due.
     ordered: VecDeque<UploadName>,
     /// For each margin the next upload to visit, and the last one.
@@ -226,7 +228,13 @@ impl Round {
     fn next_urgent(&mut self, now: Now, every_ms: u64, holder: &Holder) -> Option<Visit> {
         let passes = self.passes.as_mut()?;
         if passes.urgent_ns.is_some_and(|at_ns| at_ns <= now.mono_ns) {
+            if passes.last_urgent.is_none() {
+                self.resting.retain(|_, until_ns| *until_ns > now.mono_ns);
+            }
             passes.last_urgent = holder.inventory().next_urgent(passes.last_urgent);
+            while passes.last_urgent.is_some_and(|upload| self.resting.contains_key(&upload)) {
+                passes.last_urgent = holder.inventory().next_urgent(passes.last_urgent);
+            }
             if let Some(upload) = passes.last_urgent {
                 return Some(Visit { skips_open: true, ..Visit::survey(upload) });
             }
@@ -250,8 +258,8 @@ impl Round {
         passes.slow_ns = Some(now.after_ms(pause_ms));
         let next = inventory.next_upload(passes.last_slow);
         passes.last_slow = next.or_else(|| inventory.next_upload(None));
-        // The rounds visit the others.
-        passes.last_slow.filter(|upload| inventory.placement(*upload).is_some()).map(Visit::survey)
+        // The rounds visit those without a placement. While a holder is down, a visit would clear it, and delay that holder's return.
+        passes.last_slow.filter(|upload| inventory.is_placed_in_reach(*upload)).map(Visit::survey)
     }
 
     fn next_of_round(&mut self, now: Now, every_ms: u64, holder: &Holder) -> Option<Visit> {
@@ -317,6 +325,14 @@ impl Round {
             self.again = None;
         }
         None
+    }
+
+    /// Delays the next urgent visit to an open upload. A visit reads the headers of all its parts, and each new part would cause one.
+    pub(crate) fn rest(&mut self, upload: UploadName, parts: usize, now: Now, every_ms: u64) {
+        let pause_ms = every_ms.min(parts as u64 * limits::OPEN_PART_REST_MS);
+        if pause_ms > every_ms.div_ceil(limits::URGENT_PASSES_PER_ROUND) {
+            self.resting.insert(upload, now.after_ms(pause_ms));
+        }
     }
 
     /// Schedules a pass over the backlog and resets the backoff.
@@ -444,6 +460,25 @@ mod tests {
             round
                 .defer(UploadName { key: KeyHash(0), upload: Actor(1) }, Margin::Fragments(margin));
             assert_eq!(visit(&mut round, 0, &[margin, margin], 1) == [1], is_first);
+        }
+    }
+
+    #[test]
+    fn an_open_upload_with_many_parts_is_not_visited_after_each_new_one() {
+        let upload = UploadName { key: KeyHash(0), upload: Actor(0) };
+        for (parts, is_visited) in [(10, true), (300, false)] {
+            let mut holder = holder_of(Vec::new());
+            let name =
+                FragmentName { key: KeyHash(0), upload: Actor(0), part: PartId(0), index: 0 };
+            holder.inventory_mut().insert(name);
+            let mut round = Round::with_passes(SLOW_PASS_MS, KeyHash(0));
+            round.rest(upload, parts, Now::default(), ROUND_MS);
+            let mut is_urgent_at = |seconds: u64| {
+                let now = Now { mono_ns: seconds * 1_000 * NS_PER_MS, wall_ms: 0 };
+                round.next_urgent(now, ROUND_MS, &holder).is_some()
+            };
+            assert_eq!((0..29).any(&mut is_urgent_at), is_visited);
+            assert!((29..35).any(is_urgent_at));
         }
     }
 

@@ -526,6 +526,12 @@ impl Task for VisitUpload {
             return self.on_verdict(turn, Verdict::Replaced);
         }
         match verdict {
+            Verdict::Replaced | Verdict::Unknown if turn.holder.keeps_garbage() => {
+                let upload = self.visit.upload;
+                turn.holder.inventory_mut().end_survey(upload, None);
+                turn.holder.unsettled_mut().end_check(upload, |entry| *entry = Entry::default());
+                return Progress::Done;
+            }
             Verdict::Replaced | Verdict::Unknown => {
                 turn.drop_fragments(self.visit.upload, |_| true);
                 turn.holder.unsettled_mut().forget(self.visit.upload);
@@ -534,7 +540,15 @@ impl Task for VisitUpload {
             Verdict::Postponed => return Progress::Done,
             Verdict::Unsure | Verdict::Corrupt => self.need_all(Need::Perhaps),
             // Its parts may lack fragments that are just being sealed.
-            Verdict::Open if self.visit.skips_open => return Progress::Done,
+            Verdict::Open if self.visit.skips_open => {
+                turn.round.rest(
+                    self.visit.upload,
+                    self.held.len(),
+                    turn.now,
+                    turn.options.round_ms,
+                );
+                return Progress::Done;
+            }
             Verdict::Open => self.need_all(Need::Yes),
             Verdict::Ending => self.need_all(Need::No),
             Verdict::Value { manifest, is_agreed } => {

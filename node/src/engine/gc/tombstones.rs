@@ -77,7 +77,8 @@ impl Engine {
     pub(crate) fn start_tombstone_gc(&mut self, now: Now) {
         let may_begin =
             self.view.epoch.is_resting() || Planted::GcAcrossEpochs.is_armed(self.options.planted);
-        let due = self.tombstone_gc.take_due(now, self.me, &self.view);
+        let is_up = |node| self.peers.is_up(node);
+        let due = self.tombstone_gc.take_due(now, self.me, &self.view, is_up);
         for (partition, from) in due.into_iter().filter(|_| may_begin) {
             self.start(now, Box::new(GcRound::new(partition, from)), None, Kind::Background);
         }
@@ -93,11 +94,22 @@ struct FoundTombstones {
     count: usize,
     more: bool,
     since_ns: u64,
+    scanned_ns: u64,
     /// From this time on, this node leads a round even if it is not the first owner.
     turn_ns: u64,
     state: ReclaimState,
     /// The end of the grace period, in [`ReclaimState::Resting`].
     until_ns: u64,
+}
+
+impl FoundTombstones {
+    /// Whether to skip a scan because the last round was stopped by a node that is still down. A scan then only updates the count, so
+    /// the pauses double.
+    fn is_blocked(&self, now: Now, is_up: impl Fn(NodeId) -> bool) -> bool {
+        let ReclaimState::Away { node } = self.state else { return false };
+        let pause_ns = (self.scanned_ns - self.since_ns).min(limits::GC_BLOCKED_MS * 1_000_000);
+        !is_up(node) && now.mono_ns < self.scanned_ns + pause_ns
+    }
 }
 
 /// The resources that a running round uses.
@@ -237,6 +249,7 @@ impl TombstoneGc {
         now: Now,
         me: NodeId,
         view: &ClusterView,
+        is_up: impl Fn(NodeId) -> bool,
     ) -> Vec<(ClassPartition, KeyHash)> {
         if self.next_ns.is_none_or(|next_ns| next_ns > now.mono_ns) {
             return Vec::new();
@@ -257,11 +270,10 @@ impl TombstoneGc {
         let room = if self.is_full() { 0 } else { limits::GC_ROUNDS - self.rounds.len() };
         let count = share.min(room).min(self.queue.len());
         let due: Vec<ClassPartition> = self.queue.drain(..count).collect();
-        // A round scans the whole partition, which is wasted while this node defers to another owner.
-        let is_others = |partition: &ClassPartition| {
-            self.found.get(partition).is_some_and(|found| found.turn_ns > now.mono_ns)
-        };
-        let own = due.into_iter().filter(|partition| !is_others(partition));
+        // A round scans the whole partition, which is wasted while this node defers to another owner, or a participant is down.
+        let must_wait =
+            |found: &FoundTombstones| found.turn_ns > now.mono_ns || found.is_blocked(now, &is_up);
+        let own = due.into_iter().filter(|it| !self.found.get(it).is_some_and(must_wait));
         own.filter_map(|partition| Some((partition, self.next_of(partition)?))).collect()
     }
 
@@ -315,10 +327,12 @@ impl TombstoneGc {
             count,
             more: false,
             since_ns: now.mono_ns,
+            scanned_ns: now.mono_ns,
             turn_ns,
             state: ReclaimState::Found,
             until_ns: 0,
         });
+        found.scanned_ns = now.mono_ns;
         (found.count, found.more) = (count, next.is_some() || from > KeyHash(0));
         if found.turn_ns > now.mono_ns {
             found.state = ReclaimState::LeftTo { node: first };

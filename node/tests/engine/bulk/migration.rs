@@ -355,8 +355,9 @@ fn the_share_of_a_lost_node_is_reconstructed_at_once_and_counts_until_then() {
         let parts = nodes.store_value(4);
         nodes.kill(0);
         nodes.pass(2 * MINUTES, None);
-        assert!(nodes.sealed == 0 && nodes.to_move() > 0, "it may come back");
+        assert!(nodes.sealed == 0 && !nodes.is_safe(), "it may come back");
         nodes.bury(0);
+        assert!(nodes.to_move() > 0);
         assert_eq!(nodes.range(1, &parts[0], 0, LENGTH).unwrap(), value(LENGTH));
         nodes.follow(&parts, 0);
         nodes.check_spread(&parts);

@@ -5,9 +5,11 @@ use std::sync::Arc;
 use bytes::Bytes;
 use kvorum_node::bulk::{Bulk, BulkInput, BulkMessage, BulkOptions, row};
 use kvorum_node::engine::{ClientId, ClusterView, Verdict};
+use kvorum_node::epoch::Epoch;
 use kvorum_node::limits::FRAGMENT_JOBS;
 use kvorum_protocol::Actor;
 use kvorum_protocol::message::{Features, GetRange, LocatePart, Request, Response};
+use kvorum_ring::ReplicationClass;
 use kvorum_store::{Files, FragmentJob, open_fragments};
 
 use super::reconstruction::store_values;
@@ -186,6 +188,62 @@ fn a_holder_that_has_missed_the_notice_learns_from_a_comparison() {
     nodes.in_flight.retain(|flight| !matches!(flight, Flight::Frame { .. }));
     nodes.pass(MINUTES + SOON, None);
     assert_eq!((nodes.fragments(), nodes.take_visited()), (6 * (VALUES - 1), vec![7]));
+}
+
+#[test]
+fn a_new_replication_factor_causes_no_visit() {
+    let mut nodes = with_settled_values(3);
+    let (epoch, name) = (&nodes.view.epoch, nodes.view.layout().name());
+    let class = ReplicationClass::with_copies(2).unwrap();
+    let layout =
+        Arc::new(epoch.layout.with_class(class, (name.lineage, name.version + 1)).unwrap());
+    let number = epoch.number + 1;
+    nodes.adopt(Epoch { number, since: number, layout, ..Epoch::clone(epoch) });
+    nodes.pass(MINUTES + SOON, None);
+    assert_eq!((nodes.settled(), nodes.take_visited()), (3 * VALUES, vec![]));
+}
+
+#[test]
+fn a_failed_removal_is_repeated() {
+    let mut nodes = with_settled_values(3);
+    nodes.replace(7, 0);
+    nodes.nodes[1].fails_removals = true;
+    nodes.pass(3 * MINUTES, None);
+    assert_eq!(nodes.fragments(), 6 * (VALUES - 1) + 2);
+    nodes.nodes[1].fails_removals = false;
+    nodes.pass(MINUTES + SOON, None);
+    assert_eq!(nodes.fragments(), 6 * (VALUES - 1));
+}
+
+#[test]
+fn a_node_with_a_new_log_keeps_its_fragments_until_all_members_have_answered() {
+    let mut nodes = with_settled_values(3);
+    (0..3).for_each(|node| nodes.kill(node));
+    // In a second catalog, every value seems deleted.
+    (nodes.held, nodes.verdict) = (Vec::new(), Verdict::Replaced);
+    for node in 0..2 {
+        let view = Arc::clone(&nodes.view);
+        let new_disk = Bulk::new(node_id(node), options(), 1, view, Vec::new()).with_new_disk(true);
+        nodes.nodes[node].machine = new_disk;
+        nodes.nodes[node].placements.clear();
+        nodes.start(node);
+    }
+    nodes.pass(5 * MINUTES, None);
+    assert_eq!(nodes.fragments(), 6 * VALUES);
+    nodes.start(2);
+    nodes.pass(3 * MINUTES, None);
+    assert_eq!(nodes.fragments(), 0);
+}
+
+#[test]
+fn the_slow_pass_skips_values_whose_holder_is_down() {
+    let mut nodes = Nodes::new(3);
+    store_values(&mut nodes, 3);
+    nodes.pass(2 * MINUTES + SOON, None);
+    nodes.kill(2);
+    nodes.take_visited();
+    nodes.pass(4 * MINUTES, None);
+    assert_eq!(nodes.take_visited(), Vec::<u64>::new());
 }
 
 #[test]
