@@ -95,9 +95,33 @@ pub(crate) struct NodeCost {
     pub(crate) fragment_bytes: Both,
     /// The bytes of records and fragments that it receives.
     pub(crate) incoming_bytes: u64,
+    /// The free space of the log's disk.
     pub(crate) free_bytes: Option<u64>,
+    /// The log's disk, and that of the fragments if it is another. Empty if their free space is unknown.
+    pub(crate) disks: Vec<DiskCost>,
     /// Whether the keys that it receives take its index to the memory limit.
     pub(crate) fills_index: bool,
+}
+
+/// What a change means for one disk.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct DiskCost {
+    pub(crate) incoming_bytes: u64,
+    pub(crate) free_bytes: u64,
+}
+
+impl DiskCost {
+    /// The disks of a node that receives these bytes of records and of fragments.
+    fn of_node(load: &Load, record_bytes: u64, fragment_bytes: u64) -> Vec<DiskCost> {
+        let disk = |incoming_bytes, free_bytes| DiskCost { incoming_bytes, free_bytes };
+        match (load.free_bytes, load.fragments_free_bytes) {
+            (None, _) => Vec::new(),
+            (Some(shared), None) => vec![disk(record_bytes + fragment_bytes, shared)],
+            (Some(of_log), Some(of_fragments)) => {
+                vec![disk(record_bytes, of_log), disk(fragment_bytes, of_fragments)]
+            }
+        }
+    }
 }
 
 /// The replica counts of one replication class.
@@ -236,6 +260,9 @@ impl Cost {
                 fragment_bytes: of(&fragments).both(),
                 incoming_bytes: of(&bytes).gained + of(&fragments).gained,
                 free_bytes: survey.loads.get(&id).and_then(|load| load.free_bytes),
+                disks: survey.loads.get(&id).map_or(Vec::new(), |load| {
+                    DiskCost::of_node(load, of(&bytes).gained, of(&fragments).gained)
+                }),
                 fills_index: survey.loads.get(&id).is_some_and(|load| {
                     let gained = of(&index).gained;
                     gained > 0 && (1..=load.index_bytes + gained).contains(&load.index_limit_bytes)

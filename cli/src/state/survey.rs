@@ -49,6 +49,8 @@ pub(crate) struct Load {
     pub(crate) fragment_bytes: u64,
     /// `None` if unknown; 0 if the node refuses writes.
     pub(crate) free_bytes: Option<u64>,
+    /// The free space of the fragments' disk, if that is not the log's.
+    pub(crate) fragments_free_bytes: Option<u64>,
     /// The free space that fragments may not use; 0 if unknown.
     pub(crate) log_reserve_bytes: u64,
     /// Whether the node is being rebuilt after losing records.
@@ -72,7 +74,10 @@ impl Load {
             |name| metrics.and_then(|metrics| metrics.sum(name, &[])).unwrap_or(0.0) as u64;
         let floor = figure("kvorum_background_floor_bytes_per_second") / STEP_BYTES;
         let idle = Some(figure("kvorum_background_pace")).filter(|it| *it >= STEPS_MOST_PER_S);
-        let disk_bytes = metrics.and_then(|it| it.sum("kvorum_disk_size_bytes", &[("of", "log")]));
+        let of_disk = |name, disk| Some(metrics?.sum(name, &[("of", disk)])? as u64);
+        let fragments_free_bytes = of_disk("kvorum_disk_free_bytes", "fragments");
+        let shared_disk_bytes =
+            of_disk("kvorum_disk_size_bytes", "log").filter(|_| fragments_free_bytes.is_none());
         Load {
             steps_per_s: (floor > 0).then_some(idle.unwrap_or(floor)),
             records: status
@@ -85,13 +90,18 @@ impl Load {
             fragments: figure("kvorum_fragments"),
             fragment_bytes: figure("kvorum_fragment_bytes"),
             free_bytes: match status.disk {
+                // The status may have the figure of the fragments' disk.
+                DiskRoom::Low if fragments_free_bytes.is_some() => {
+                    of_disk("kvorum_disk_free_bytes", "log")
+                }
                 DiskRoom::Enough | DiskRoom::Low => Some(status.disk_free_bytes),
                 DiskRoom::Full => Some(0),
                 DiskRoom::Unknown(_) => None,
             },
-            log_reserve_bytes: disk_bytes.map_or(0, |bytes| {
+            fragments_free_bytes,
+            log_reserve_bytes: shared_disk_bytes.map_or(0, |bytes| {
                 let mut options = FragmentOptions::default();
-                options.fit_to_disk(bytes as u64);
+                options.fit_to_disk(bytes);
                 options.kept_free_bytes
             }),
             is_rebuilding: status.refilling,

@@ -199,6 +199,17 @@ pub enum RunError {
         /// The configured directory.
         path: PathBuf,
     },
+    /// The separate directory of the fragments is empty, although the node has used one. Nothing was changed.
+    #[error(
+        "{path} has none of this node's files: check that its disk is mounted, and paths.fragments. If that disk is lost, remove {mark}, \
+         and the other nodes reconstruct the fragments", path = path.display(), mark = mark.display()
+    )]
+    FragmentsAbsent {
+        /// The directory of the fragments.
+        path: PathBuf,
+        /// The file that says that the node has used one.
+        mark: PathBuf,
+    },
     /// The separate directory of the fragments was used with another log. No fragment was changed.
     #[error(
         "the fragments in {path} were stored with another log than the one in {log}: check that its disk is mounted, and paths.log. If \

@@ -403,7 +403,7 @@ fn start_bulk(
     check_writable(&place.path)?;
     let new_disk = NewDiskMark::open(directory, shard.is_rebuilding() || place.is_new())?;
     let files = FaultInjected(DiskFiles::new(&place.path).map_err(OpenError::from)?);
-    place.claim(config, shard.store_id())?;
+    let claim_again = place.claim(config, shard.store_id())?;
     let (fragments, held) = FragmentDirectory::open(Arc::new(files)).map_err(OpenError::from)?;
     let fragments = Arc::new(fragments);
     tracing::info!(fragments = held.len(), "opened the fragments of large values");
@@ -419,7 +419,7 @@ fn start_bulk(
     let probe = move || probed.probe(fragment_options);
     let placements = log.join(PLACEMENTS);
     let directories = [log, index, directory.root().to_owned(), place.path];
-    let disks = Disks::start(directories, probe).map_err(RunError::Runtime)?;
+    let disks = Disks::start(directories, probe, claim_again).map_err(RunError::Runtime)?;
     let (counts, write_errors) = (Arc::clone(&meters.fragments), disks.write_errors());
     let parts = BulkParts {
         me,

@@ -6,6 +6,7 @@ use std::path::Path;
 use super::large;
 use crate::consensus;
 use crate::site::Site;
+use crate::until::until;
 
 fn count_files(directory: &Path) -> usize {
     let names = fs::read_dir(directory).into_iter().flatten().flatten();
@@ -60,6 +61,9 @@ fn fragments_move_to_their_own_directory_as_the_manual_says() {
     fs::remove_dir_all(&log).expect("removed");
     fs::rename(&unmounted, &log).expect("moved");
     fs::remove_dir(old.join("0a1")).expect("removed");
+    fs::rename(&new, &unmounted).expect("moved");
+    assert!(refused_start(&site).contains("has none of this node's files"));
+    fs::rename(&unmounted, &new).expect("moved");
 
     site.start_node("n1");
     site.is_healthy();
@@ -68,6 +72,10 @@ fn fragments_move_to_their_own_directory_as_the_manual_says() {
     assert_eq!((count_files(&old), count_files(&new)), (0, 2 * before));
     site.kv(&["get", "film", "--file", "copy"]).expect(0);
     assert!(fs::read(site.home().join("copy")).expect("read") == large(2));
+
+    // A disk that is replaced while the node runs lacks this file too.
+    fs::remove_file(new.join("owner")).expect("removed");
+    until("the directory names its owner again", || new.join("owner").exists().then_some(()));
 }
 
 #[test]

@@ -10,7 +10,7 @@ use kvorum_ring::{ClassId, Layout, LayoutInput, Member, NodeId, Weight, Zone};
 
 use crate::admin::machine::in_zone;
 use crate::state::classes::classes_in_use;
-use crate::state::cost::Cost;
+use crate::state::cost::{Cost, DiskCost};
 use crate::state::progress::Role;
 use crate::state::refusal::Refusal;
 use crate::state::survey::Survey;
@@ -335,10 +335,12 @@ fn check_buckets(
 /// Checks free disk space. A node receives all new data before it drops any, and needs 10 % more for its index and for concurrent writes.
 fn check_room(cost: &Cost) -> Result<(), Refusal> {
     for node in &cost.nodes {
-        let needed_bytes = node.incoming_bytes + node.incoming_bytes / 10;
-        let is_given = needed_bytes > 0 || node.partitions.after > node.partitions.before;
-        if let Some(free_bytes) = node.free_bytes.filter(|free| is_given && *free <= needed_bytes) {
-            return Err(Refusal::NoRoom { name: node.name.clone(), needed_bytes, free_bytes });
+        for &DiskCost { incoming_bytes, free_bytes } in &node.disks {
+            let needed_bytes = incoming_bytes + incoming_bytes / 10;
+            let is_given = needed_bytes > 0 || node.partitions.after > node.partitions.before;
+            if is_given && free_bytes <= needed_bytes {
+                return Err(Refusal::NoRoom { name: node.name.clone(), needed_bytes, free_bytes });
+            }
         }
     }
     Ok(())
@@ -377,10 +379,10 @@ fn warnings(survey: &Survey, target: &Layout, cost: &Cost) -> Vec<String> {
         let reserve = survey.loads.get(&node.id).map_or(0, |load| load.log_reserve_bytes);
         let gains_fragments = node.fragment_bytes.after > node.fragment_bytes.before;
         if gains_fragments
-            && node.free_bytes.is_some_and(|free| free < node.incoming_bytes + reserve)
+            && node.disks.iter().any(|disk| disk.free_bytes < disk.incoming_bytes + reserve)
         {
             warnings.push(format!("{} lacks space for its fragments, because {} is reserved for its log. Enlarge its disk first", node.name, units::bytes(reserve)));
-        } else if node.free_bytes.is_some_and(|free| free < 2 * node.incoming_bytes) {
+        } else if node.disks.iter().any(|disk| disk.free_bytes < 2 * disk.incoming_bytes) {
             warnings.push(format!("{} will fill more than half of its free disk space", node.name));
         }
     }
@@ -404,12 +406,14 @@ fn machine_warnings(survey: &Survey, target: &Layout, cost: &Cost) -> BTreeSet<S
                 "{first} and {machine} are both on {host}, but count as separate machines"
             ));
         }
-        let bytes = incoming.entry(machine).or_insert(0);
-        *bytes += node.incoming_bytes;
-        if node.free_bytes.is_some_and(|free| free < *bytes + *bytes / 10) {
-            warnings.insert(format!(
-                "{machine} lacks disk space for this change if its nodes share a disk"
-            ));
+        for (position, disk) in node.disks.iter().enumerate() {
+            let bytes = incoming.entry((machine, position)).or_insert(0);
+            *bytes += disk.incoming_bytes;
+            if disk.free_bytes < *bytes + *bytes / 10 {
+                warnings.insert(format!(
+                    "{machine} lacks disk space for this change if its nodes share a disk"
+                ));
+            }
         }
     }
     warnings
@@ -611,6 +615,20 @@ mod tests {
                 load.free_bytes = Some(free_gib * GIB);
             }
             assert_eq!(planned(&survey, &join(&["n4"])).warnings.len(), warnings, "{free_gib}");
+        }
+    }
+
+    #[test]
+    fn fragments_on_their_own_disk_need_room_only_there() {
+        for (log_gib, fragments_gib, fits) in [(1, 100, true), (100, 1, false)] {
+            let mut survey = survey(3, 1);
+            for (node, load) in &mut survey.loads {
+                (load.record_bytes, load.fragment_bytes) =
+                    (0, if node.0 < 4 { 10 * GIB } else { 0 });
+                load.free_bytes = Some(log_gib * GIB);
+                load.fragments_free_bytes = Some(fragments_gib * GIB);
+            }
+            assert_eq!(plan(&survey, &join(&["n4"]), &BTreeSet::new()).is_ok(), fits);
         }
     }
 

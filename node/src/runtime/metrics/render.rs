@@ -145,17 +145,19 @@ fn room(out: &mut Exposition, snapshot: &Snapshot) {
     let help = "1 while this node refuses client writes for lack of disk space.";
     let refuses = snapshot.store.refuses_clients;
     out.single("kvorum_store_refuses_writes", Gauge, help, number(refuses));
-    let disks = [("log", snapshot.disks.log), ("index", snapshot.disks.index)];
+    let measured = &snapshot.disks;
+    let disks =
+        [("log", measured.log), ("index", measured.index), ("fragments", measured.fragments)];
     let disks = disks.into_iter().filter_map(|(of, disk)| Some((of, disk?)));
     out.family(
         "kvorum_disk_free_bytes",
         Gauge,
-        "Bytes that are free on the disk of the log, and of the index.",
+        "Bytes that are free on the disk of the log, of the index, and of the fragments if they have another.",
     );
     for (of, disk) in disks.clone() {
         out.sample(&[("of", of)], number(disk.free_bytes));
     }
-    out.family("kvorum_disk_size_bytes", Gauge, "Size of the log's and the index's disk in bytes.");
+    out.family("kvorum_disk_size_bytes", Gauge, "Size of each of those disks in bytes.");
     for (of, disk) in disks {
         out.sample(&[("of", of)], number(disk.total_bytes));
     }

@@ -8,6 +8,7 @@
 
 use std::fs;
 use std::io;
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::mpsc::{Receiver, RecvTimeoutError, SyncSender, sync_channel};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -49,7 +50,8 @@ impl DiskSpace {
 pub(crate) struct Measured {
     pub(crate) log: Option<DiskSpace>,
     pub(crate) index: Option<DiskSpace>,
-    fragments: Option<DiskSpace>,
+    /// `None` if the fragments are on the log's disk.
+    pub(crate) fragments: Option<DiskSpace>,
     /// The disk of the node's directory, which needs little space.
     directory: Option<DiskSpace>,
     /// The mean size of a fragment of a large value; 0 when there is none.
@@ -131,17 +133,19 @@ pub(crate) struct Disks {
 
 impl Disks {
     /// Starts the thread, for the directories of the log, the index, the node and the fragments. `probe` tests whether a fragment can be written.
+    /// `claim` runs before each measurement.
     ///
     /// # Errors
     /// If the thread cannot be spawned.
     pub(crate) fn start(
         directories: [PathBuf; 4],
         probe: impl Fn() -> Result<(), FragmentError> + Send + 'static,
+        claim: impl Fn() + Send + 'static,
     ) -> io::Result<Disks> {
         let latest = Arc::<Mutex<(u64, Measured)>>::default();
         let (write_errors, reported) = sync_channel(1);
         let (measured, paths) = (Arc::clone(&latest), directories.clone());
-        let measure = move || measure(&paths, probe, &measured, &reported);
+        let measure = move || measure(&paths, probe, claim, &measured, &reported);
         thread::Builder::new().name("kv-disks".to_owned()).spawn(measure)?;
         let notices = Notices::default();
         Ok(Disks { directories, latest, seen: 0, notices, logged_fault: None, write_errors })
@@ -173,7 +177,7 @@ impl Disks {
         }
         let mib = |disk: Option<DiskSpace>| disk.map_or(0, |disk| disk.free_bytes / MIB);
         let (log_free_mib, index_free_mib) = (mib(measured.log), mib(measured.index));
-        let fragments_free_mib = mib(measured.fragments);
+        let fragments_free_mib = mib(measured.fragments.or(measured.log));
         let [log, index, directory, fragments] =
             self.directories.each_ref().map(|directory| directory.display());
         match room {
@@ -221,17 +225,19 @@ fn locked(latest: &Mutex<(u64, Measured)>) -> MutexGuard<'_, (u64, Measured)> {
 fn measure(
     [log, index, directory, fragments]: &[PathBuf; 4],
     probe: impl Fn() -> Result<(), FragmentError>,
+    claim: impl Fn(),
     latest: &Mutex<(u64, Measured)>,
     write_errors: &Receiver<FragmentError>,
 ) {
     let (mut reported, mut write_error) = (None, None);
     loop {
+        claim();
         let is_suspect = write_error.is_some() || access(fragments, Access::WRITE_OK).is_err();
         write_error = reported.or_else(|| is_suspect.then(&probe)?.err());
         let measured = Measured {
             log: DiskSpace::of(log),
             index: DiskSpace::of(index),
-            fragments: DiskSpace::of(fragments),
+            fragments: DiskSpace::of(fragments).filter(|_| device_of(fragments) != device_of(log)),
             directory: DiskSpace::of(directory),
             mean_fragment_bytes: mean_file_bytes(fragments),
             lacks_inodes: [log, index, fragments].into_iter().any(|path| lacks_inodes(path)),
@@ -250,6 +256,11 @@ fn measure(
             received => received.ok(),
         };
     }
+}
+
+/// Identifies the file system of a path.
+pub(crate) fn device_of(path: &Path) -> Option<u64> {
+    fs::metadata(path).ok().map(|it| it.dev())
 }
 
 /// File systems that allocate inodes on demand report a total of 0.
@@ -400,7 +411,8 @@ mod tests {
         assert!(space.total_bytes >= space.free_bytes && space.total_bytes > 0);
         assert_eq!(DiskSpace::of(&root.path().join("absent")), None);
         let path = root.path().to_owned();
-        let mut disks = Disks::start(std::array::from_fn(|_| path.clone()), || Ok(())).unwrap();
+        let mut disks =
+            Disks::start(std::array::from_fn(|_| path.clone()), || Ok(()), || ()).unwrap();
         let measured = loop {
             if let Some(measured) = disks.news() {
                 break measured;

@@ -1,10 +1,10 @@
 //! The directory of the fragments: `fragments` in the log's directory, or `paths.fragments`.
 //!
 //! Fragment GC removes every fragment that no record refers to. So a separate directory names its owner and that node's log. It would
-//! otherwise be emptied if it belongs to another cluster, or if the nodes start while the disks of their logs are not mounted.
+//! otherwise be emptied if it belongs to another cluster, or if the nodes start while the disks of their logs are not mounted. A file in the log's
+//! directory says that there is a separate directory, so that the node does not take a bare mount point for it either.
 
 use std::fs;
-use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use kvorum_store::FragmentOptions;
@@ -12,8 +12,11 @@ use kvorum_store::FragmentOptions;
 use crate::config::Config;
 use crate::runtime::error::RunError;
 use crate::runtime::storage::directory::replace;
-use crate::runtime::storage::disk_space::DiskSpace;
+use crate::runtime::storage::disk_space::{DiskSpace, device_of};
 use crate::runtime::storage::set_aside::{self, FRAGMENTS, LOST_AND_FOUND, OWNER_FILE, place_of};
+
+/// Marks a log whose node has used a separate directory.
+const HAD_FRAGMENTS_PATH: &str = "HAD_FRAGMENTS_PATH";
 
 pub(crate) struct FragmentsPath {
     pub(crate) path: PathBuf,
@@ -52,6 +55,10 @@ impl FragmentsPath {
         if has_fragments(&old) {
             return Err(RunError::FragmentsLeft { old, new: self.path.clone() });
         }
+        let mark = self.log.join(HAD_FRAGMENTS_PATH);
+        if mark.exists() && self.is_new() && !has_fragments(&self.path) {
+            return Err(RunError::FragmentsAbsent { path: self.path.clone(), mark });
+        }
         // Another node's default directory has no owner file, but its log has.
         for directory in place_of(&self.path).ancestors().take(2) {
             set_aside::check_owner(directory, config).map_err(|error| match error {
@@ -84,14 +91,30 @@ impl FragmentsPath {
         !proof.exists()
     }
 
-    /// Records this node and its log as the owner of a separate directory, which must exist.
-    pub(crate) fn claim(&self, config: &Config, store_id: u128) -> Result<(), RunError> {
-        let path = self.path.join(OWNER_FILE);
+    /// Records this node and its log as the owner of a separate directory, which must exist. Returns a function that does so again if
+    /// the directory is replaced while the node runs.
+    pub(crate) fn claim(
+        &self,
+        config: &Config,
+        store_id: u128,
+    ) -> Result<impl Fn() + Send + use<>, RunError> {
+        let (path, mark) = (self.path.join(OWNER_FILE), self.log.join(HAD_FRAGMENTS_PATH));
         let text = format!("{}\n{}\n", set_aside::owner_line(config), log_line(store_id));
-        if !self.is_separate() || fs::read(&path).is_ok_and(|noted| noted == text.as_bytes()) {
-            return Ok(());
+        let is_separate = self.is_separate();
+        if is_separate && !fs::read(&path).is_ok_and(|noted| noted == text.as_bytes()) {
+            replace(&path, text.as_bytes()).map_err(RunError::file(&path))?;
         }
-        replace(&path, text.as_bytes()).map_err(RunError::file(path))
+        match (is_separate, mark.exists()) {
+            (true, false) => replace(&mark, &[]).map_err(RunError::file(mark))?,
+            (false, true) => fs::remove_file(&mark).map_err(RunError::file(mark))?,
+            (true, true) | (false, false) => {}
+        }
+        Ok(move || {
+            if is_separate && path.try_exists().is_ok_and(|exists| !exists) {
+                // A disk that refuses this file also refuses fragments, which the status reports.
+                let _ = replace(&path, text.as_bytes());
+            }
+        })
     }
 
     /// Fragments leave a reserve for the log, the index and the node's directory, unless they have a disk of their own.
@@ -100,8 +123,8 @@ impl FragmentsPath {
         if let Some(disk) = DiskSpace::of(&self.path) {
             options.fit_to_disk(disk.total_bytes);
         }
-        let device = |path: &PathBuf| fs::metadata(path).ok().map(|it| it.dev());
-        if ![&self.log, &self.index, &self.root].map(device).contains(&device(&self.path)) {
+        let others = [&self.log, &self.index, &self.root].map(|path| device_of(path));
+        if !others.contains(&device_of(&self.path)) {
             options.kept_free_bytes = 0;
         }
         options
