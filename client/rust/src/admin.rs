@@ -14,7 +14,7 @@ use kvorum_protocol::message::{
     StatusDone, TasksAsk, TasksDone, TokenCreate, TokenRevoke, TokenScope, TokenTerms, Tokens,
     TombstonesDone, Why, WhyDone,
 };
-use kvorum_protocol::{AccessToken, BucketName, Key, TokenId};
+use kvorum_protocol::{AccessToken, BucketName, Key, TokenId, Versioning};
 use kvorum_ring::{ClassId, KeyHash, Layout, NodeId, PartitionId};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
@@ -420,9 +420,18 @@ impl Client {
         key: Key,
     ) -> Result<Reply<RepairDone>, OperationError> {
         let operation = Client::draw_operation();
+        let mut deadline = self.shared.deadline;
+        let topology = self.topology();
+        if topology
+            .buckets
+            .get(&bucket.plain())
+            .is_some_and(|it| it.versioning() != Versioning::Off)
+        {
+            // The owners write up to a thousand archived versions again.
+            deadline = deadline.max(Duration::from_millis(DEADLINE_MAX_MS.into()));
+        }
         let target = RepairTarget::Key { bucket, key };
         let request = Request::Repair(Repair { target, options: RequestOptions::new(operation) });
-        let deadline = self.shared.deadline;
         let call = Call::new(request, operation, deadline);
         self.shared.call(call, only!(Response::Repair)).await
     }

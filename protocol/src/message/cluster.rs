@@ -297,6 +297,8 @@ crate::wire_struct! {
         pub bucket: BucketName,
         /// The key.
         pub key: Key,
+        /// The record has the archived contents of an old version, and the key's own record is not affected.
+        pub is_old_version: bool = false,
     }
 }
 

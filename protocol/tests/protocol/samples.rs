@@ -614,7 +614,11 @@ fn long_histories() -> Box<LongHistories> {
 }
 
 fn corrupt_keys() -> Vec<CorruptKey> {
-    vec![CorruptKey { bucket: "default".parse().expect("a bucket name"), key: key("greeting") }]
+    vec![CorruptKey {
+        bucket: "default".parse().expect("a bucket name"),
+        key: key("greeting"),
+        is_old_version: false,
+    }]
 }
 
 fn catalog_status() -> CatalogStatus {

@@ -38,8 +38,11 @@ impl CorruptRecords {
     }
 
     pub(super) fn json(&self) -> Value {
-        let one = |(CorruptKey { bucket, key }, nodes): (&CorruptKey, _)| {
-            with_key(key, json!({ "bucket": bucket.as_str(), "nodes": nodes }))
+        let one = |(CorruptKey { bucket, key, is_old_version }, nodes): (&CorruptKey, _)| {
+            with_key(
+                key,
+                json!({ "bucket": bucket.as_str(), "nodes": nodes, "old_version": is_old_version }),
+            )
         };
         json!({ "keys": self.keys.iter().map(one).collect::<Vec<_>>(), "unnamed": self.unnamed })
     }
@@ -63,17 +66,21 @@ impl CorruptRecords {
     fn table(&self, style: Style) -> Table {
         let mut table =
             Table::new(&["bucket", "key", "corrupt on"].map(|name| (name, Align::Left)));
-        for (CorruptKey { bucket, key }, nodes) in &self.keys {
+        for (CorruptKey { bucket, key, is_old_version }, nodes) in &self.keys {
             let nodes = Vec::from_iter(nodes.iter().cloned()).join(", ");
-            table.row(vec![bucket.to_string(), key_text(key), style.bad(&nodes)]);
+            let remark = if *is_old_version { " (an old version)" } else { "" };
+            table.row(vec![bucket.to_string(), key_text(key) + remark, style.bad(&nodes)]);
         }
         table
     }
 
     /// What to do, for each kind of bucket among the keys.
     fn advice(&self, topology: &Topology) -> Vec<String> {
-        let Some(CorruptKey { bucket, key }) = self.keys.keys().next() else { return Vec::new() };
+        let Some(CorruptKey { bucket, key, .. }) = self.keys.keys().next() else {
+            return Vec::new();
+        };
         let is_consensus = |corrupt: &CorruptKey| topology.is_consensus(&corrupt.bucket);
+        let is_register = |corrupt: &CorruptKey| is_consensus(corrupt) && !corrupt.is_old_version;
         let mut lines = vec![
             "If a node logs that a file cannot be read, check its disk and restart it.",
             "Otherwise, start all owners, and see whether kv tasks shows corruption-repair as paused.",
@@ -81,7 +88,10 @@ impl CorruptRecords {
         if !self.keys.keys().all(is_consensus) {
             lines.push("If none has an intact copy, put the key again.");
         }
-        if self.keys.keys().any(is_consensus) {
+        if self.keys.keys().any(|corrupt| corrupt.is_old_version) {
+            lines.push("If none has an intact copy of an old version, kv repair key names its revision. Remove or restore that version.");
+        }
+        if self.keys.keys().any(is_register) {
             lines.extend([
                 "If most owners of a consensus key have no intact copy, end any layout change with kv cluster cancel.",
                 "Then replace their disks one at a time, each when all nodes are ready, and restore the key.",
@@ -106,7 +116,7 @@ impl CorruptRecords {
                 units::plural(self.unnamed, "further corrupt record")
             ));
         }
-        for CorruptKey { bucket, key } in self.keys.keys() {
+        for CorruptKey { bucket, key, .. } in self.keys.keys() {
             let place = topology.place_of(bucket, key);
             if !place.is_some_and(|place| is_selected(place.class, place.partition)) {
                 continue;

@@ -12,6 +12,9 @@ use crate::keys::transfer::has_large;
 use crate::terminal::args::KeyArguments;
 use crate::terminal::encoding::{key_arguments, merge};
 
+/// A repair writes the values again that are not erasure-coded. The command requests none for more bytes than this.
+const REWRITTEN_BYTES: u64 = 16 << 20;
+
 /// The result of checking the fragments of a key's siblings and versions.
 pub(super) enum LargeValues {
     /// The values that lack fragments.
@@ -53,6 +56,11 @@ impl LargeValues {
         };
         if !matches!(explanation.verdict, Verdict::Agree | Verdict::AgreeOnLive) {
             return unchecked("not all owners are known to agree");
+        }
+        let sizes = live.iter().map(|it| it.version.bytes);
+        let rewritten: u64 = sizes.filter(|bytes| *bytes <= INLINE_VALUE_BYTES as u64).sum();
+        if rewritten > REWRITTEN_BYTES {
+            return unchecked("that would write all copies of a long history again");
         }
         let mut values = match client.repair_key(bucket.clone(), key.clone()).await {
             Ok(repaired) => match repaired.answer.large {

@@ -1445,6 +1445,7 @@ class CorruptKey:
 
     bucket: BucketName
     key: bytes
+    is_old_version: bool = False
 
 
 @dataclass(frozen=True)

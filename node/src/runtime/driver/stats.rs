@@ -148,7 +148,7 @@ fn corrupt_keys<'a>(keys: impl Iterator<Item = &'a RecordKey>) -> Vec<CorruptKey
     let named = |RecordKey { bucket, key, .. }: &RecordKey| {
         let of_version = ArchiveId::split(key).filter(|_| bucket.is_archive());
         let key = of_version.map_or_else(|| key.clone(), |(key, _)| key);
-        CorruptKey { bucket: bucket.plain().into_owned(), key }
+        CorruptKey { bucket: bucket.plain().into_owned(), key, is_old_version: bucket.is_archive() }
     };
     keys.take(crate::runtime::limits::CORRUPT_KEYS_LISTED).map(named).collect()
 }
