@@ -79,6 +79,10 @@ pub const FRAME_WITHIN: Duration = Duration::from_secs(30);
 /// Timeout for a client to read its replies, so that it cannot hold their memory for ever.
 pub const READ_WITHIN: Duration = Duration::from_secs(30);
 
+/// Encrypted bytes that a client's connection writes at once. With rustls's 64 KiB, each write of a large value would be one full segment of
+/// the kernel and a tiny one.
+pub const TLS_WRITE_BYTES: usize = 256 * 1024;
+
 /// Idle time before TCP keepalive probes, which free the slots of dead clients at negligible cost. QUIC has its own keepalive.
 pub const CLIENT_PROBED_AFTER: Duration = Duration::from_secs(60);
 

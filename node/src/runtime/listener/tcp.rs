@@ -6,6 +6,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
+use rustls::ServerConnection;
 use socket2::{SockRef, TcpKeepalive};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::spawn_local;
@@ -107,7 +108,9 @@ async fn handshake(
     config: Arc<rustls::ServerConfig>,
     port: &ClientPort,
 ) -> Option<(TlsStream<TcpStream>, Shown)> {
-    let stream = match TlsAcceptor::from(config).accept(stream).await {
+    let raise_limit =
+        |tls: &mut ServerConnection| tls.set_buffer_limit(Some(limits::TLS_WRITE_BYTES));
+    let stream = match TlsAcceptor::from(config).accept_with(stream, raise_limit).await {
         Ok(stream) => stream,
         Err(error) => {
             if !port.rejections.in_io(PortKind::Clients, Who::Unknown(address), &error) {
