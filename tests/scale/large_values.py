@@ -10,7 +10,7 @@ import time
 from datetime import datetime
 from unittest import mock
 
-from deployment import cpu_s
+from deployment import cpu_s, resident_mib
 from harness import MIB
 from measure import heads, load
 from section import Section, busy_cpu_s, for_each_key
@@ -30,6 +30,8 @@ class Values:
         self.setup = setup
         self.value = random.randbytes(value_bytes)
         self.cluster = setup.deploy(nodes=nodes)
+        # Peers dial the node with the highest id, so it takes longest to return from a crash. Ids are random.
+        self.victim = max(self.cluster.ports, key=self.cluster.id_of)
         self.changes = setup.shrunk(CHANGES)
         self.numbers = itertools.count()
         self.put(count)
@@ -50,9 +52,9 @@ class Values:
     def delete(self, keys):
         for_each_key(self.cluster, keys, lambda bucket, key: bucket.delete(key))
 
-    def start_n1(self):
+    def start_victim(self):
         """Returns the seconds until `kv status` exits with 0."""
-        self.cluster.start_node("n1")
+        self.cluster.start_node(self.victim)
         return self.setup.seconds_until(self.cluster.is_healthy)
 
     def seconds_since_index_loaded(self):
@@ -63,16 +65,19 @@ class Values:
     def idle(self):
         cluster, seconds = self.cluster, self.setup.shrunk(IDLE_S)
         cpu, sent = cpu_s(cluster.pids()), cluster.metric("kvorum_peer_sent_bytes_total")
+        visits = cluster.metric(VISITS)
         time.sleep(seconds)
         return {
             "idle: CPU ms per second": (cpu_s(cluster.pids()) - cpu) / seconds * 1_000,
             "idle: bytes sent per second": (cluster.metric("kvorum_peer_sent_bytes_total") - sent) / seconds,
+            "idle: visits of the slow pass per minute": (cluster.metric(VISITS) - visits) / seconds * 60,
+            "idle: MiB of memory of a node": resident_mib(cluster.processes[self.victim].pid),
         }
 
     def restart(self):
-        self.cluster.stop_node("n1")
+        self.cluster.stop_node(self.victim)
         before = self.cluster.metric(VISITS)
-        seconds = self.start_n1()
+        seconds = self.start_victim()
         return {
             "restart: s until healthy": seconds,
             "restart: s of that after loading the index": self.seconds_since_index_loaded(),
@@ -80,9 +85,9 @@ class Values:
         }
 
     def kill(self):
-        self.cluster.stop_node("n1", signal.SIGKILL)
+        self.cluster.stop_node(self.victim, signal.SIGKILL)
         return {
-            "kill -9: s until healthy": self.start_n1(),
+            "kill -9: s until healthy": self.start_victim(),
             "kill -9: s of that after loading the index": self.seconds_since_index_loaded(),
         }
 
@@ -113,16 +118,16 @@ class Values:
 
     def outage(self):
         old_keys = self.put(self.changes)
-        self.cluster.stop_node("n1")
+        self.cluster.stop_node(self.victim)
         self.put(self.changes)
         self.delete(old_keys)
-        return {f"outage with {self.changes:,} puts and deletes: s until healthy": self.start_n1()}
+        return {f"outage with {self.changes:,} puts and deletes: s until healthy": self.start_victim()}
 
     def replace_disk(self):
         self.settle()
-        self.cluster.stop_node("n1")
-        self.cluster.replace_disk("n1")
-        seconds = self.start_n1()
+        self.cluster.stop_node(self.victim)
+        self.cluster.replace_disk(self.victim)
+        seconds = self.start_victim()
         if seconds < math.inf:
             assert self.cluster.metric("kvorum_fragments") >= 6 * self.setup.size, "it was healthy too early"
         return {"a new disk: s until healthy": seconds}

@@ -70,6 +70,6 @@ def large_records(setup):
 SECTIONS = [
     Section("keys", "quorum listings among small keys", "keys", (100_000, 1_000_000), many_keys),
     Section(
-        "objects", "S3 listings and puts of 1 MiB; needs 35 GB per binary", "objects", (1_000, 10_000), large_records
+        "objects", "S3 listings and puts of 1 MiB; needs 40 GB per binary", "objects", (1_000, 10_000), large_records
     ),
 ]

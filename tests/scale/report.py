@@ -2,6 +2,7 @@
 
 import argparse
 import contextlib
+import itertools
 import json
 import math
 import os
@@ -53,25 +54,29 @@ def arguments():
     return options
 
 
-def measure(section, size, options):
-    """The results of all turns, by figure and build. All builds' clusters stay up, so that the turns can alternate."""
-    results = defaultdict(lambda: defaultdict(list))
+def measure(section, sizes, options):
+    """The medians by figure and build, one for each size. All clusters stay up, so that the turns can alternate."""
+    results = defaultdict(lambda: {build: [[] for _ in sizes] for build in options.binaries})
     with contextlib.ExitStack() as clusters:
         measurements = {}
-        for build, binary in options.binaries.items():
+        for (step, size), (build, binary) in itertools.product(enumerate(sizes), options.binaries.items()):
             print(f"{section.name}: preparing {size:,} {section.unit} for {binary}", file=sys.stderr)
             setup = Setup(binary, size, options.shrink, options.patience, clusters)
-            measurements[build] = section.prepare(setup)
-        for index, own in enumerate(measurements["own"]):
+            measurements[build, step] = section.prepare(setup)
+        for index, own in enumerate(measurements["own", 0]):
             for turn in range(options.turns):
                 print(f"{section.name}: {own.__name__}, turn {turn + 1} of {options.turns}", file=sys.stderr)
-                # A drift in the machine's speed then favours neither build.
-                builds = list(measurements) if turn % 2 == 0 else reversed(measurements)
-                for build in builds:
+                # A drift in the machine's speed then favours no build and no size.
+                order = list(measurements) if turn % 2 == 0 else reversed(measurements)
+                for build, step in order:
                     os.sync()
-                    for figure, value in measurements[build][index]().items():
-                        results[figure][build].append(value)
-    return results
+                    for figure, value in measurements[build, step][index]().items():
+                        print(f"  {build}, {sizes[step]:,} {section.unit}: {figure}: {value:.4g}", file=sys.stderr)
+                        results[figure][build][step].append(value)
+    return {
+        figure: {build: [statistics.median(turns) for turns in by_size] for build, by_size in builds.items()}
+        for figure, builds in results.items()
+    }
 
 
 def ratio(value, base):
@@ -114,11 +119,7 @@ def main():
     for name in options.sections:
         section = SECTIONS[name]
         sizes = section.sizes_for(options.shrink)
-        medians = defaultdict(lambda: {build: [] for build in options.binaries})
-        for size in sizes:
-            for figure, builds in measure(section, size, options).items():
-                for build, turns in builds.items():
-                    medians[figure][build].append(statistics.median(turns))
+        medians = measure(section, sizes, options)
         (print_json if options.json else print_table)(section, sizes, medians)
 
 

@@ -9,6 +9,7 @@ import signal
 import socket
 import subprocess
 import time
+import tomllib
 from pathlib import Path
 
 from harness import EVERYTHING, KV, MIB, Site, client, metrics, until
@@ -34,6 +35,11 @@ def cpu_s(pids):
         user, system = Path(f"/proc/{pid}/stat").read_text().split()[13:15]
         ticks += int(user) + int(system)
     return ticks / os.sysconf("SC_CLK_TCK")
+
+
+def resident_mib(pid):
+    status = Path(f"/proc/{pid}/status").read_text()
+    return int(re.search(r"VmRSS:\s+(\d+) kB", status)[1]) / 1024
 
 
 class Deployment(Site):
@@ -91,6 +97,9 @@ class Deployment(Site):
     def replace_disk(self, name):
         shutil.rmtree(self.dir / "cluster" / name)
         shutil.copytree(self.dir / "unused" / name, self.dir / "cluster" / name)
+
+    def id_of(self, name):
+        return tomllib.loads((self.dir / "cluster" / name / "kvorum.toml").read_text())["node"]["id"]
 
     def is_healthy(self):
         return self.run(self.binary, "status", exits=None).returncode == 0
