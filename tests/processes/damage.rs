@@ -238,7 +238,7 @@ fn a_repair_rewrites_a_cached_record_and_a_corrupt_one_degrades_the_status() {
     assert_ne!(site.kv(&["get", "neglected"]).code, Some(0));
     assert!(site.kv(&["status"]).expect(10).text().contains("1 corrupt or unreadable record"));
     let listed = site.kv(&["repair", "ls", "--json"]).expect(14).json();
-    let keys = json!([{ "bucket": "default", "key": "neglected", "key_base64": "bmVnbGVjdGVk", "nodes": ["n1"] }]);
+    let keys = json!([{ "bucket": "default", "key": "neglected", "key_base64": "bmVnbGVjdGVk", "nodes": ["n1"], "old_version": false }]);
     assert_eq!(listed["corrupt_records"]["keys"], keys);
     let repair = site.kv(&["repair", "node", "n1"]).expect(14).stderr;
     assert!(repair.contains("could not be repaired: kv repair key neglected"), "{repair}");
@@ -248,6 +248,32 @@ fn a_repair_rewrites_a_cached_record_and_a_corrupt_one_degrades_the_status() {
     assert!(!seen.text().contains("neglected"), "{}", seen.text());
 
     site.kv(&["put", "neglected", "again"]).expect(0);
+    site.is_healthy();
+}
+
+#[test]
+fn a_corrupt_old_version_is_listed_with_advice_that_helps() {
+    let mut site = Site::start(1);
+    site.patiently(&["bucket", "create", "docs", "--rule", "consensus", "--versioning", "enabled"]);
+    // Only old contents of more than 8 KiB get a record of their own.
+    let old = format!("a value that rots{}", ".".repeat(9_000));
+    let printed = site.patiently(&["put", "plan", &old, "--bucket", "docs"]).text();
+    let revision = printed.trim();
+    site.patiently(&["put", "plan", "the current value", "--bucket", "docs"]);
+    site.stop("n1");
+    corrupt(&site, "n1", "a value that rots");
+    site.start_node("n1");
+    assert_eq!(site.patiently(&["get", "plan", "--bucket", "docs"]).text(), "the current value");
+
+    let repair = site.kv(&["repair", "key", "plan", "--bucket", "docs"]).expect(7).text();
+    assert!(repair.contains(&format!("kv versions delete --revision {revision} plan")), "{repair}");
+    let listed = site.kv(&["repair", "ls", "--json"]).expect(14).json();
+    assert_eq!(listed["corrupt_records"]["keys"][0]["old_version"], true, "{listed}");
+    let advice = site.kv(&["repair", "ls"]).expect(14).text();
+    assert!(advice.contains("Remove or restore that version"), "{advice}");
+    assert!(!advice.contains("replace their disks"), "{advice}");
+
+    site.kv(&["versions", "delete", "plan", "--bucket", "docs", "--revision", revision]).expect(0);
     site.is_healthy();
 }
 
