@@ -1,25 +1,35 @@
 """The costs of listings, and of the index behind them."""
 
+import signal
 import time
 
-from deployment import cpu_s
+from deployment import cpu_s, resident_mib
 from harness import MIB
 from measure import heads, load
 from section import Section, with_bucket
 
 FOLDERS = 1_000
 PAGE = 1_000
+KEYS_PER_IMPORT = 1_000_000
 
 # The kernel counts CPU time in hundredths of a second, so a short listing is repeated for this long.
 REPEAT_S = 2
 
 
-def many_keys(setup):
-    cluster, folders = setup.deploy(), setup.shrunk(FOLDERS)
-    rows = "".join(f"folder-{number % folders:04}/key-{number:08},value\n" for number in range(setup.size))
-    cluster.kv("import", stdin=f"key,value\n{rows}".encode())
+def import_keys(setup, cluster):
+    """Writes keys of 24 bytes, spread over the folders, and waits until they are indexed."""
+    folders = setup.shrunk(FOLDERS)
+    for first in range(0, setup.size, KEYS_PER_IMPORT):
+        numbers = range(first, min(first + KEYS_PER_IMPORT, setup.size))
+        rows = "".join(f"folder-{number % folders:04}/key-{number:08},value\n" for number in numbers)
+        cluster.kv("import", stdin=f"key,value\n{rows}".encode())
     setup.settle(cluster)
     setup.seconds_until(lambda: cluster.metric("kvorum_store_index_backlog") == 0)
+
+
+def many_keys(setup):
+    cluster, folders = setup.deploy(), setup.shrunk(FOLDERS)
+    import_keys(setup, cluster)
 
     def cpu_ms(prefix, delimiter, expected):
         async def repeat(bucket):
@@ -42,6 +52,22 @@ def many_keys(setup):
         return {"index: bytes per replica of a key": cluster.metric("kvorum_store_index_bytes") / (3 * setup.size)}
 
     return [list_folders, list_empty_prefix, size_index]
+
+
+def full_node(setup):
+    cluster = setup.deploy(nodes=1)
+    import_keys(setup, cluster)
+
+    def restart_after_kill():
+        cluster.stop_node("n1", signal.SIGKILL)
+        cluster.start_node("n1")
+        return {
+            "kill -9: s until healthy": setup.seconds_until(cluster.is_healthy),
+            "MiB of memory after that": resident_mib(cluster.processes["n1"].pid),
+            "index: bytes per key": cluster.metric("kvorum_store_index_bytes") / setup.size,
+        }
+
+    return [restart_after_kill]
 
 
 def large_records(setup):
@@ -69,6 +95,7 @@ def large_records(setup):
 
 SECTIONS = [
     Section("keys", "quorum listings among small keys", "keys", (100_000, 1_000_000), many_keys),
+    Section("index", "the memory and restart of one node with small keys", "keys", (1_000_000, 10_000_000), full_node),
     Section(
         "objects", "S3 listings and puts of 1 MiB; needs 40 GB per binary", "objects", (1_000, 10_000), large_records
     ),
