@@ -568,9 +568,16 @@ def test_a_completed_upload_takes_no_part_although_its_record_is_left(site, s3, 
 
     s3.delete_object(**at)
     until(lambda: not site.kv("ls", f"part/{upload['UploadId']}/", "-b", "s3_state"))
-    site.kv("put", "--base64-key", record, "", "-b", "s3_state")
-    site.kv("put", f"part/{upload['UploadId']}/00001", "-", "-b", "s3_state", stdin=part)
-    assert code(s3.complete_multipart_upload, **upload, MultipartUpload=parts) == "NoSuchUpload"
+
+    def is_refused_with_both_records():
+        site.kv("put", "--base64-key", record, "", "-b", "s3_state")
+        site.kv("put", f"part/{upload['UploadId']}/00001", "-", "-b", "s3_state", stdin=part)
+        refusal = code(s3.complete_multipart_upload, **upload, MultipartUpload=parts)
+        # The requests above delete the part's record in the background, and one of them may be late.
+        assert refusal in ("NoSuchUpload", "InvalidPart")
+        return refusal == "NoSuchUpload"
+
+    until(is_refused_with_both_records)
     assert "Uploads" not in s3.list_multipart_uploads(Bucket=bucket)
 
 
