@@ -4,8 +4,9 @@
 //! - A misplaced fragment is copied by its holder. During the copy phase of a layout change this waits, unless the part is at risk, because
 //!   the change may still be cancelled.
 //! - Spare fragments are removed only when all others are in place, so migration never lowers a part's tolerance.
-//! - A node that is down keeps its share for a grace period, after which the share is reconstructed elsewhere. Until the node returns or is
-//!   removed, no spare is removed and nothing is copied from outside the preference list.
+//! - A node that is down keeps its share for a grace period, after which the share is reconstructed elsewhere. A reachable node that has
+//!   lost its own share does not wait for that. Until the absent node returns or is removed, no spare is removed and nothing is copied from
+//!   outside the preference list.
 //! - A node that cannot write is skipped at once. The others take the missing fragments, plus any copies needed for the minimum tolerance.
 
 use kvorum_protocol::{Coding, Part};
@@ -113,6 +114,11 @@ impl Plan {
             plan.left = spares.len().max(waits.into()) as u64;
         }
         if away.iter().any(is_expected) {
+            // The absent nodes' fragments are unknown. Planning with those nodes makes it unlikely that one of them is stored twice.
+            let (_, mut lost) = work(&Targets::plan(policy, coding, &row, held));
+            lost.retain(|(_, node)| plan.lacking.contains(node) && !cannot_write(node));
+            plan.is_awaited = !lost.is_empty();
+            plan.assign_reconstruction(turn.me, part, held, lost);
             return plan;
         }
         plan.assign_reconstruction(turn.me, part, held, reconstructs);

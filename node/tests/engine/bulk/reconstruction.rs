@@ -52,6 +52,23 @@ fn of_all_values_those_with_the_fewest_fragments_left_are_reconstructed_first() 
 }
 
 #[test]
+fn a_new_disk_gets_its_share_while_another_node_keeps_its_own_during_an_outage() {
+    for (absent, wiped) in [(1, 4), (4, 1)] {
+        let mut nodes = Nodes::new(6);
+        let parts = store_values(&mut nodes, 20);
+        nodes.pass(MINUTES / 10, None);
+        nodes.kill(absent);
+        nodes.wipe(wiped);
+        nodes.pass(MINUTES / 2, None);
+        parts.iter().for_each(|part| assert_eq!(nodes.spread(part), [1; 6]));
+        nodes.start(absent);
+        nodes.pass(MINUTES / 2, None);
+        parts.iter().for_each(|part| assert_eq!(nodes.bears(part), 2));
+        assert_eq!(nodes.reconstructed.len(), parts.len(), "none was stored twice");
+    }
+}
+
+#[test]
 fn a_fragment_that_has_moved_leaves_its_old_place_at_once() {
     let mut nodes = Nodes::new(6);
     nodes.kill(5);

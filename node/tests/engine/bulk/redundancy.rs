@@ -214,12 +214,16 @@ fn a_node_without_its_fragments_is_not_ready_while_another_is_away() {
             true => nodes.wipe(0),
             false => nodes.nodes[0].files = Arc::new(SimFiles::new()),
         }
+        // Of six nodes, the four others could otherwise reconstruct its fragment.
+        let second = (count == 6).then_some(3);
+        second.inspect(|node| nodes.kill(*node));
         for _ in 0..2 {
             nodes.kill(0);
             nodes.start(0);
             nodes.pass(2 * MINUTES, None);
             assert!(!nodes.nodes[0].machine.is_ready(), "{count} nodes, wiped: {is_wiped}");
         }
+        second.inspect(|node| nodes.start(*node));
         nodes.start(2);
         let until_ns = nodes.now.after_ms(4 * SOON);
         while !nodes.nodes[0].machine.is_ready() {
