@@ -23,7 +23,7 @@ use crate::terminal::output::{Align, Output, Table, units};
 
 const LIST_EXAMPLES: &str = "\
 Examples:
-  kv uploads ls                        every open upload of the bucket: key, id, age and stored parts
+  kv uploads ls                        the open uploads of the bucket: key, id, age and stored parts
   kv uploads ls films/ --bucket media --json
 
 The list includes uploads in progress. To resume an interrupted put of a file, repeat its command.
