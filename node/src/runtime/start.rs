@@ -403,9 +403,9 @@ fn start_bulk(
     check_writable(&place.path)?;
     let new_disk = NewDiskMark::open(directory, shard.is_rebuilding() || place.is_new())?;
     let files = FaultInjected(DiskFiles::new(&place.path).map_err(OpenError::from)?);
-    let claim_again = place.claim(config, shard.store_id())?;
+    place.claim(config, shard.store_id())?;
     let (fragments, held) = FragmentDirectory::open(Arc::new(files)).map_err(OpenError::from)?;
-    let fragments = Arc::new(fragments);
+    let fragments = Arc::new(fragments.requiring(place.required_file()));
     tracing::info!(fragments = held.len(), "opened the fragments of large values");
     let (scrub_bytes_per_s, scrub_every_ms) = scrub_pace(config);
     let options = BulkOptions {
@@ -416,10 +416,13 @@ fn start_bulk(
     };
     let (me, fragment_options) = (config.node.id, place.options());
     let probed = Arc::clone(&fragments);
-    let probe = move || probed.probe(fragment_options);
+    let probe = move |is_suspect| match is_suspect {
+        true => probed.probe(fragment_options),
+        false => Ok(probed.check_presence()?),
+    };
     let placements = log.join(PLACEMENTS);
     let directories = [log, index, directory.root().to_owned(), place.path];
-    let disks = Disks::start(directories, probe, claim_again).map_err(RunError::Runtime)?;
+    let disks = Disks::start(directories, probe).map_err(RunError::Runtime)?;
     let (counts, write_errors) = (Arc::clone(&meters.fragments), disks.write_errors());
     let parts = BulkParts {
         me,

@@ -15,7 +15,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
 use kvorum_ring::KeyHash;
 
 use super::{FragmentError, FragmentListing, FragmentName, FragmentOptions, open_fragments};
-use crate::files::{FileError, FileErrorKind, Files};
+use crate::files::{FileError, FileErrorKind, FileOperation, Files};
 
 /// A subdirectory is named by this many hexadecimal digits, with which the names of its files begin.
 const DIGITS: usize = 3;
@@ -122,6 +122,8 @@ pub struct FragmentDirectory<F> {
     /// By name. Each is durable.
     subdirectories: RwLock<BTreeMap<String, Arc<Place<F>>>>,
     is_split: AtomicBool,
+    /// See [`FragmentDirectory::requiring`].
+    required_file: Option<&'static str>,
 }
 
 impl<F: Files> FragmentDirectory<F> {
@@ -131,6 +133,7 @@ impl<F: Files> FragmentDirectory<F> {
             top: Place::new(files, None),
             subdirectories: RwLock::default(),
             is_split: AtomicBool::new(false),
+            required_file: None,
         }
     }
 
@@ -153,7 +156,25 @@ impl<F: Files> FragmentDirectory<F> {
         sealed.dedup();
         let is_split = AtomicBool::new(!subdirectories.is_empty());
         let subdirectories = RwLock::new(subdirectories);
-        Ok((FragmentDirectory { top, subdirectories, is_split }, sealed))
+        Ok((FragmentDirectory { top, subdirectories, is_split, required_file: None }, sealed))
+    }
+
+    /// Creates no fragments while the top directory lacks this file. Without it, the directory may be the mount point of an absent disk.
+    #[must_use]
+    pub fn requiring(self, file: Option<&'static str>) -> FragmentDirectory<F> {
+        FragmentDirectory { required_file: file, ..self }
+    }
+
+    /// Checks that the [required](FragmentDirectory::requiring) file exists.
+    ///
+    /// # Errors
+    /// The error of a creation in a missing directory.
+    pub fn check_presence(&self) -> Result<(), FileError> {
+        let Some(file) = self.required_file else { return Ok(()) };
+        match self.top.files.open(file) {
+            Ok(_) => Ok(()),
+            Err(error) => Err(FileError::new(FileOperation::Create, error.kind)),
+        }
     }
 
     /// Puts new files into subdirectories from now on. An older file moves there when it is next [described](super::FragmentJob::Describe).
@@ -171,6 +192,7 @@ impl<F: Files> FragmentDirectory<F> {
     /// # Errors
     /// The error that a fragment would get.
     pub fn probe(&self, options: FragmentOptions) -> Result<(), FragmentError> {
+        self.check_presence()?;
         self.top.change(|files| super::probe_fragments(files, options))
     }
 
@@ -216,6 +238,7 @@ impl<F: Files> FragmentDirectory<F> {
 
     /// Creates a file, and returns it with its directory.
     pub(super) fn create(&self, file: &str) -> Result<(F::File, Arc<Place<F>>), FileError> {
+        self.check_presence()?;
         let create = |place: Arc<Place<F>>| Ok((place.change(|it| it.create(file))?, place));
         if !self.is_split() {
             return create(Arc::clone(&self.top));

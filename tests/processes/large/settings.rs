@@ -73,9 +73,16 @@ fn fragments_move_to_their_own_directory_as_the_manual_says() {
     site.kv(&["get", "film", "--file", "copy"]).expect(0);
     assert!(fs::read(site.home().join("copy")).expect("read") == large(2));
 
-    // A disk that is replaced while the node runs lacks this file too.
-    fs::remove_file(new.join("owner")).expect("removed");
-    until("the directory names its owner again", || new.join("owner").exists().then_some(()));
+    // A disk that is unmounted while the node runs leaves an empty directory.
+    fs::rename(&new, &unmounted).expect("moved");
+    fs::create_dir(&new).expect("created");
+    until("the status names the fault", || {
+        site.kv(&["status"]).text().contains("cannot store large values").then_some(())
+    });
+    assert_ne!(site.kv(&["put", "third", "--file", "film", "--timeout", "3s"]).code, Some(0));
+    fs::remove_dir(&new).expect("nothing was written to the mount point");
+    fs::rename(&unmounted, &new).expect("moved");
+    site.patiently(&["put", "third", "--file", "film"]);
 }
 
 #[test]

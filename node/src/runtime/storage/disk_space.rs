@@ -94,6 +94,10 @@ impl Measured {
         }
     }
 
+    fn lacks_fragment_directory(&self) -> bool {
+        matches!(self.write_error, Some(FragmentError::Disk(error)) if error.is_not_found())
+    }
+
     fn is_directory_low(&self) -> bool {
         self.directory.is_some_and(|disk| disk.free_bytes < limits::DIRECTORY_LOW_BYTES)
     }
@@ -133,19 +137,18 @@ pub(crate) struct Disks {
 
 impl Disks {
     /// Starts the thread, for the directories of the log, the index, the node and the fragments. `probe` tests whether a fragment can be written.
-    /// `claim` runs before each measurement.
+    /// It writes a test file only if its argument says that the disk is suspect.
     ///
     /// # Errors
     /// If the thread cannot be spawned.
     pub(crate) fn start(
         directories: [PathBuf; 4],
-        probe: impl Fn() -> Result<(), FragmentError> + Send + 'static,
-        claim: impl Fn() + Send + 'static,
+        probe: impl Fn(bool) -> Result<(), FragmentError> + Send + 'static,
     ) -> io::Result<Disks> {
         let latest = Arc::<Mutex<(u64, Measured)>>::default();
         let (write_errors, reported) = sync_channel(1);
         let (measured, paths) = (Arc::clone(&latest), directories.clone());
-        let measure = move || measure(&paths, probe, claim, &measured, &reported);
+        let measure = move || measure(&paths, probe, &measured, &reported);
         thread::Builder::new().name("kv-disks".to_owned()).spawn(measure)?;
         let notices = Notices::default();
         Ok(Disks { directories, latest, seen: 0, notices, logged_fault: None, write_errors })
@@ -209,6 +212,11 @@ impl Disks {
         let (directory, error) =
             (directory.display(), measured.write_error.map(tracing::field::display));
         match fault {
+            Some(_) if measured.lacks_fragment_directory() => tracing::error!(
+                %directory,
+                "this node cannot store large values: their directory is missing, or has lost its file `owner`. Mount its disk. After \
+                 replacing the disk, restart the node"
+            ),
             Some(fault) => tracing::error!(
                 %directory, error,
                 "this node cannot store large values: {fault}. Fix the disk; the node needs no restart"
@@ -224,16 +232,14 @@ fn locked(latest: &Mutex<(u64, Measured)>) -> MutexGuard<'_, (u64, Measured)> {
 
 fn measure(
     [log, index, directory, fragments]: &[PathBuf; 4],
-    probe: impl Fn() -> Result<(), FragmentError>,
-    claim: impl Fn(),
+    probe: impl Fn(bool) -> Result<(), FragmentError>,
     latest: &Mutex<(u64, Measured)>,
     write_errors: &Receiver<FragmentError>,
 ) {
     let (mut reported, mut write_error) = (None, None);
     loop {
-        claim();
         let is_suspect = write_error.is_some() || access(fragments, Access::WRITE_OK).is_err();
-        write_error = reported.or_else(|| is_suspect.then(&probe)?.err());
+        write_error = reported.or_else(|| probe(is_suspect).err());
         let measured = Measured {
             log: DiskSpace::of(log),
             index: DiskSpace::of(index),
@@ -411,8 +417,7 @@ mod tests {
         assert!(space.total_bytes >= space.free_bytes && space.total_bytes > 0);
         assert_eq!(DiskSpace::of(&root.path().join("absent")), None);
         let path = root.path().to_owned();
-        let mut disks =
-            Disks::start(std::array::from_fn(|_| path.clone()), || Ok(()), || ()).unwrap();
+        let mut disks = Disks::start(std::array::from_fn(|_| path.clone()), |_| Ok(())).unwrap();
         let measured = loop {
             if let Some(measured) = disks.news() {
                 break measured;

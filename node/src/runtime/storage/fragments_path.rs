@@ -91,13 +91,8 @@ impl FragmentsPath {
         !proof.exists()
     }
 
-    /// Records this node and its log as the owner of a separate directory, which must exist. Returns a function that does so again if
-    /// the directory is replaced while the node runs.
-    pub(crate) fn claim(
-        &self,
-        config: &Config,
-        store_id: u128,
-    ) -> Result<impl Fn() + Send + use<>, RunError> {
+    /// Records this node and its log as the owner of a separate directory, which must exist.
+    pub(crate) fn claim(&self, config: &Config, store_id: u128) -> Result<(), RunError> {
         let (path, mark) = (self.path.join(OWNER_FILE), self.log.join(HAD_FRAGMENTS_PATH));
         let text = format!("{}\n{}\n", set_aside::owner_line(config), log_line(store_id));
         let is_separate = self.is_separate();
@@ -109,12 +104,12 @@ impl FragmentsPath {
             (false, true) => fs::remove_file(&mark).map_err(RunError::file(mark))?,
             (true, true) | (false, false) => {}
         }
-        Ok(move || {
-            if is_separate && path.try_exists().is_ok_and(|exists| !exists) {
-                // A disk that refuses this file also refuses fragments, which the status reports.
-                let _ = replace(&path, text.as_bytes());
-            }
-        })
+        Ok(())
+    }
+
+    /// The file whose absence shows that the directory's disk was unmounted or replaced.
+    pub(crate) fn required_file(&self) -> Option<&'static str> {
+        self.is_separate().then_some(OWNER_FILE)
     }
 
     /// Fragments leave a reserve for the log, the index and the node's directory, unless they have a disk of their own.
