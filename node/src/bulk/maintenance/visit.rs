@@ -529,7 +529,12 @@ impl Task for VisitUpload {
             Verdict::Replaced | Verdict::Unknown if turn.holder.keeps_garbage() => {
                 let upload = self.visit.upload;
                 turn.holder.inventory_mut().end_survey(upload, None);
-                turn.holder.unsettled_mut().end_check(upload, |entry| *entry = Entry::default());
+                let mut kept = Entry::default();
+                if turn.holder.has_unreadable(upload) {
+                    // The value may still be live.
+                    (kept.risk, kept.is_counted, kept.fragments) = (Risk::Waiting, true, 1);
+                }
+                turn.holder.unsettled_mut().end_check(upload, |entry| *entry = kept);
                 return Progress::Done;
             }
             Verdict::Replaced | Verdict::Unknown => {
