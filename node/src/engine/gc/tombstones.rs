@@ -77,8 +77,8 @@ impl Engine {
     pub(crate) fn start_tombstone_gc(&mut self, now: Now) {
         let may_begin =
             self.view.epoch.is_resting() || Planted::GcAcrossEpochs.is_armed(self.options.planted);
-        let is_up = |node| self.peers.is_up(node);
-        let due = self.tombstone_gc.take_due(now, self.me, &self.view, is_up);
+        let is_away = |node| !self.peers.is_up(node) && !self.view.epoch.gone.contains(&node);
+        let due = self.tombstone_gc.take_due(now, self.me, &self.view, is_away);
         for (partition, from) in due.into_iter().filter(|_| may_begin) {
             self.start(now, Box::new(GcRound::new(partition, from)), None, Kind::Background);
         }
@@ -103,12 +103,12 @@ struct FoundTombstones {
 }
 
 impl FoundTombstones {
-    /// Whether to skip a scan because the last round was stopped by a node that is still down. A scan then only updates the count, so
+    /// Whether to skip a scan because the last round was stopped by a member that is still down. A scan then only updates the count, so
     /// the pauses double.
-    fn is_blocked(&self, now: Now, is_up: impl Fn(NodeId) -> bool) -> bool {
+    fn is_blocked(&self, now: Now, is_away: impl Fn(NodeId) -> bool) -> bool {
         let ReclaimState::Away { node } = self.state else { return false };
         let pause_ns = (self.scanned_ns - self.since_ns).min(limits::GC_BLOCKED_MS * 1_000_000);
-        !is_up(node) && now.mono_ns < self.scanned_ns + pause_ns
+        is_away(node) && now.mono_ns < self.scanned_ns + pause_ns
     }
 }
 
@@ -249,7 +249,7 @@ impl TombstoneGc {
         now: Now,
         me: NodeId,
         view: &ClusterView,
-        is_up: impl Fn(NodeId) -> bool,
+        is_away: impl Fn(NodeId) -> bool,
     ) -> Vec<(ClassPartition, KeyHash)> {
         if self.next_ns.is_none_or(|next_ns| next_ns > now.mono_ns) {
             return Vec::new();
@@ -271,8 +271,9 @@ impl TombstoneGc {
         let count = share.min(room).min(self.queue.len());
         let due: Vec<ClassPartition> = self.queue.drain(..count).collect();
         // A round scans the whole partition, which is wasted while this node defers to another owner, or a participant is down.
-        let must_wait =
-            |found: &FoundTombstones| found.turn_ns > now.mono_ns || found.is_blocked(now, &is_up);
+        let must_wait = |found: &FoundTombstones| {
+            found.turn_ns > now.mono_ns || found.is_blocked(now, &is_away)
+        };
         let own = due.into_iter().filter(|it| !self.found.get(it).is_some_and(must_wait));
         own.filter_map(|partition| Some((partition, self.next_of(partition)?))).collect()
     }
