@@ -143,12 +143,14 @@ impl CorruptionRepair {
         self.write(turn)
     }
 
-    /// Whether a handover is running, and the other owners may all lack a write: one has lost data, or they are fewer than before.
+    /// Whether a handover is running, and the other owners may all lack a write: one has lost data, they are fewer than before, or
+    /// there are none.
     fn needs_former_owners(&self, turn: &Turn<'_>) -> bool {
         let RecordKey { class, partition, .. } = self.key;
         let former = turn.view.epoch.former().and_then(|it| it.preference(class, partition));
+        let owners = turn.view.owners(class, partition).len();
         former.is_some_and(|former| {
-            self.has_second_loss || turn.view.owners(class, partition).len() < former.owners().len()
+            self.has_second_loss || owners < former.owners().len() || owners == 1
         })
     }
 
