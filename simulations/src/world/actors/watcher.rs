@@ -244,9 +244,7 @@ impl World {
 
     pub(crate) fn handle_watcher(&mut self, event: WatcherEvent) {
         let ended = match event {
-            WatcherEvent::Request { id, node, request }
-                if self.nodes[usize::from(node)].is_awake() =>
-            {
+            WatcherEvent::Request { id, node, request } if self.watcher_reaches(node) => {
                 return self.feed(node, Input::Client { client: WATCHER, request_id: id, request });
             }
             WatcherEvent::Request { id, .. } => Some((id, None)),
@@ -261,6 +259,13 @@ impl World {
             None => self.watcher_turn(&mut watcher),
         }
         self.watcher = Some(watcher);
+    }
+
+    /// A client sends to a removed node only while it still polls that node, and scans again once it learns of the removal.
+    fn watcher_reaches(&self, node: u16) -> bool {
+        let is_polled = self.watcher.as_ref().is_some_and(|it| it.members.contains(&node));
+        let is_known = is_polled || !self.is_gone(&self.view.epoch, node);
+        is_known && self.nodes[usize::from(node)].is_awake()
     }
 
     fn watcher_turn(&mut self, watcher: &mut Watcher) {
