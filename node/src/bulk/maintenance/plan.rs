@@ -55,6 +55,8 @@ pub(crate) struct Plan {
     pub(crate) is_awaited: bool,
     /// The other holders that have to copy a fragment before this node can remove its spares.
     pub(crate) awaits: Vec<NodeId>,
+    /// The other holders that have spares, if removing those is the only work left.
+    pub(crate) others_with_spares: Vec<NodeId>,
     /// All fragments are on their target nodes and nowhere else, so no holder has anything to do.
     pub(crate) is_final: bool,
 }
@@ -143,6 +145,9 @@ impl Plan {
             let sources = copies.iter().filter_map(|(index, _)| source(&targets, held, *index));
             plan.awaits = sources.filter(|node| *node != turn.me).collect();
         }
+        if away.is_empty() && targets.moves.is_empty() {
+            plan.others_with_spares = others_with_spares(&targets, held, turn.me);
+        }
         plan
     }
 
@@ -199,6 +204,11 @@ fn lacking(
 fn spares(targets: &Targets, held: &Holdings, node: NodeId) -> Vec<u8> {
     let own = held.get(&node).cloned().unwrap_or_default();
     own.difference(&targets.share(node)).copied().collect()
+}
+
+fn others_with_spares(targets: &Targets, held: &Holdings, me: NodeId) -> Vec<NodeId> {
+    let others = held.keys().copied().filter(|node| *node != me);
+    others.filter(|node| !spares(targets, held, *node).is_empty()).collect()
 }
 
 /// The node that keeps a fragment in this node's place.

@@ -61,6 +61,11 @@ impl Visit {
         self.reconstructs.is_some_and(|widest| margin <= widest)
     }
 
+    /// Whether this visit belongs to a round.
+    pub(crate) fn is_of_round(&self) -> bool {
+        self.reconstructs.is_none() && self.retries
+    }
+
     /// Whether this visit is a retry from the backlog.
     pub(crate) fn is_repeated(&self) -> bool {
         self.reconstructs.is_some() && !self.retries

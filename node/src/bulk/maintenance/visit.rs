@@ -70,6 +70,8 @@ struct Findings {
     left: u64,
     /// The holders that have to act first.
     awaits: BTreeSet<NodeId>,
+    /// The other holders that only have to remove spares.
+    others_with_spares: BTreeSet<NodeId>,
     risk: Risk,
     /// The reachable nodes that lack their share of a part at risk.
     lacking: BTreeSet<NodeId>,
@@ -251,8 +253,8 @@ impl VisitUpload {
         let lowest = found.values().filter_map(|holdings| holdings.keys().next()).min().copied();
         let findings = self.examine(turn, &key, &found);
         let is_left_to_others = findings.has_other_reconstructor && findings.due.is_empty();
-        let Findings { due, left, awaits, mut risk, lacking, is_unreadable, has_work, .. } =
-            findings;
+        let prompted = self.holders_to_prompt(&findings);
+        let Findings { due, left, mut risk, lacking, is_unreadable, has_work, .. } = findings;
         self.cache_locations(turn, &found, &due);
         let placement = self.placement(turn, &key, &found, has_work);
         let before = turn.holder.unsettled().get(upload).map(|entry| entry.risk);
@@ -264,10 +266,7 @@ impl VisitUpload {
             turn.holder.unsettled_mut().forget(upload);
             return Progress::Done;
         }
-        if self.visit.is_repeated() {
-            // Prompt the awaited holders. They may see nothing wrong locally, and would otherwise wait for their next round.
-            awaits.into_iter().for_each(|node| turn.notify(node, BulkMessage::Tend(upload)));
-        }
+        prompted.into_iter().for_each(|node| turn.notify(node, BulkMessage::Tend(upload)));
         if seems_lost {
             // Survey again: the value may have been replaced since its owners were asked, or its fragments may be migrating.
             let is_same = self.unreadable.as_ref() == Some(&found);
@@ -308,6 +307,19 @@ impl VisitUpload {
             entry.needs_absent_nodes = is_unreadable && risk == Risk::Waiting;
         });
         self.conclude(turn, placement, due)
+    }
+
+    /// The holders that have work to do, but may see nothing wrong locally.
+    fn holders_to_prompt(&self, findings: &Findings) -> BTreeSet<NodeId> {
+        if self.visit.is_repeated() {
+            // They would otherwise wait for their next round.
+            findings.awaits.clone()
+        } else if self.visit.is_of_round() && self.is_value {
+            // They may have settled the upload before this node got its fragment. Their placements then agree, and do not name this node.
+            findings.others_with_spares.clone()
+        } else {
+            BTreeSet::new()
+        }
     }
 
     /// Spares the reads of this visit's reconstructions a survey of their own.
@@ -421,6 +433,7 @@ impl VisitUpload {
             }
             findings.left += plan.left;
             findings.awaits.extend(&plan.awaits);
+            findings.others_with_spares.extend(&plan.others_with_spares);
             findings.has_other_reconstructor |= plan.reconstructor.is_some();
             if !self.is_value && *need == Need::Yes {
                 // An open upload need not be in that holder's backlog, because its parts also lack fragments while they are being sealed.
