@@ -104,9 +104,7 @@ impl Plan {
             |node: &NodeId| turn.peers.is_expected(*node, turn.now, turn.options.away_ms);
         let is_narrow = !away.is_empty() && held.keys().any(|node| !row.contains(node));
         if need != Need::No && is_at_risk(turn, policy, coding, held) {
-            let is_undecided = need == Need::Perhaps && !turn.reaches_all();
-            let waits = !away.is_empty() || is_unreadable || is_undecided || plan.is_retry;
-            plan.risk = if waits { Risk::Waiting } else { Risk::Repairing };
+            plan.risk = plan.kind_of_risk(turn, need, &away);
             plan.lacking = lacking(turn, policy, coding, &row, held);
         }
         let waits =
@@ -136,11 +134,7 @@ impl Plan {
         let is_last = is_planned && plan.copies == copies && !lacks_some;
         plan.is_awaited = plan.risk != Risk::None || !is_last || targets.has_duplicates();
         if is_last {
-            let keeper = |index: &u8| Some((*index, keeper(&targets, held, *index)?));
-            plan.spares = Spares {
-                keepers: spares.iter().filter_map(keeper).collect(),
-                staying: targets.places().filter(|(index, _)| found.contains(index)).collect(),
-            };
+            plan.spares = removal(&targets, held, &spares);
         } else if !spares.is_empty() && !is_blocked {
             let sources = copies.iter().filter_map(|(index, _)| source(&targets, held, *index));
             plan.awaits = sources.filter(|node| *node != turn.me).collect();
@@ -149,6 +143,13 @@ impl Plan {
             plan.others_with_spares = others_with_spares(&targets, held, turn.me);
         }
         plan
+    }
+
+    /// Whether a part at risk can be repaired now, or has to wait for another node.
+    fn kind_of_risk(&self, turn: &Turn<'_>, need: Need, away: &[NodeId]) -> Risk {
+        let is_undecided = need == Need::Perhaps && !turn.reaches_all();
+        let waits = !away.is_empty() || self.is_unreadable || is_undecided || self.is_retry;
+        if waits { Risk::Waiting } else { Risk::Repairing }
     }
 
     /// Gives the missing fragments to the holder that the part selects.
@@ -209,6 +210,16 @@ fn spares(targets: &Targets, held: &Holdings, node: NodeId) -> Vec<u8> {
 fn others_with_spares(targets: &Targets, held: &Holdings, me: NodeId) -> Vec<NodeId> {
     let others = held.keys().copied().filter(|node| *node != me);
     others.filter(|node| !spares(targets, held, *node).is_empty()).collect()
+}
+
+/// The holders that have to vouch for their fragments before this node removes its spares.
+fn removal(targets: &Targets, held: &Holdings, spares: &[u8]) -> Spares {
+    let found = left(held, &[]);
+    let with_keeper = |index: &u8| Some((*index, keeper(targets, held, *index)?));
+    Spares {
+        keepers: spares.iter().filter_map(with_keeper).collect(),
+        staying: targets.places().filter(|(index, _)| found.contains(index)).collect(),
+    }
 }
 
 /// The node that keeps a fragment in this node's place.
