@@ -87,11 +87,16 @@ impl IndexEntry {
         self.expires_at_ms.is_some_and(|at_ms| at_ms <= wall_ms)
     }
 
-    /// Whether two entries describe the same contents, ignoring sequence, location, a marker's range, and what earlier releases lack.
-    pub(crate) fn has_same_contents(&self, other: &IndexEntry) -> bool {
-        let IndexEntry { sequence, location, state, head, is_marked_deleted, .. } = *self;
-        self.is_removed() == other.is_removed()
-            && *self == IndexEntry { sequence, location, state, head, is_marked_deleted, ..*other }
+    /// Whether this entry has the contents of one that was just computed from the log, ignoring sequence, location and a marker's range.
+    ///
+    /// Scrubs and index rebuilds must both use this. If a rebuild kept an entry that a scrub rejects, each would start the other forever.
+    pub(crate) fn has_contents_of(&self, computed: &IndexEntry) -> bool {
+        let IndexEntry { sequence, location, state, .. } = *computed;
+        // An entry of an earlier release lacks these two.
+        let head = self.head.or(computed.head);
+        let is_marked_deleted = self.is_marked_deleted || computed.is_marked_deleted;
+        let completed = IndexEntry { sequence, location, state, head, is_marked_deleted, ..*self };
+        self.is_removed() == computed.is_removed() && completed == *computed
     }
 
     /// Compares two copies of a removal marker: true if this one covers more segments, as it does after recovery has rewritten it. The

@@ -181,6 +181,17 @@ impl MemoryDisk {
         entry.is_some_and(|entry| std::mem::replace(&mut entry.digest, digest) != digest)
     }
 
+    /// Clears the fields that index format 4 lacks. Returns how many entries had one.
+    pub fn reduce_to_format_4(&self) -> usize {
+        let mut changed = 0;
+        for entry in self.lock().live.entries.values_mut() {
+            let reduced = IndexEntry { head: None, is_marked_deleted: false, ..*entry };
+            changed += usize::from(reduced != *entry);
+            *entry = reduced;
+        }
+        changed
+    }
+
     /// The location of a key's newest version in the open index.
     pub fn entry(&self, key: &[u8]) -> Option<Location> {
         self.lock().live.entries.get(key).map(|entry| entry.location)

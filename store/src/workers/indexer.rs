@@ -360,7 +360,7 @@ impl<'a, I: Index> Reindex<'a, I> {
         for (key, new) in std::mem::take(&mut self.newest) {
             let old = if self.is_empty { None } else { self.index.get(&key)? };
             let is_true = |old: &IndexEntry| {
-                old.sequence > new.sequence || old.has_same_contents(&new) && !new.covers_more(old)
+                old.sequence > new.sequence || old.has_contents_of(&new) && !new.covers_more(old)
             };
             if old.is_some_and(|old| stands(self.existing, &old, new.sequence) && is_true(&old)) {
                 continue;

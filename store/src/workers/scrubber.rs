@@ -35,7 +35,9 @@ impl Scrubbed {
 /// Whether an index entry describes a record correctly.
 fn describes(entry: &IndexEntry, logged: &Logged) -> bool {
     match logged {
-        Logged::Record(record) => *entry == record_entry(record, entry.sequence, entry.location),
+        Logged::Record(record) => {
+            entry.has_contents_of(&record_entry(record, entry.sequence, entry.location))
+        }
         Logged::Removal { .. } => entry.is_removed(),
     }
 }

@@ -1,10 +1,12 @@
 //! A scrub detects corruption, identifies the affected records, and reports nothing on an intact store.
 
-use kvorum_protocol::RecordKey;
+use kvorum_protocol::version::{Actor, ConditionalWrite, Floor};
+use kvorum_protocol::{Change, EncodedSet, OperationId, RecordKey, VersionSet, Versioning};
 use kvorum_store::memory_index::{IndexDamage, MemoryDisk};
 use kvorum_store::sim_files::SimFiles;
 use kvorum_store::{
-    DamageNotice, Files, Location, ReadError, ScrubPhase, ShardOptions, StoreRequest, Upkeep,
+    DamageNotice, Files, Location, ReadError, ScrubPhase, ShardOptions, StoreRequest, StoreWrite,
+    Upkeep,
 };
 
 use crate::support::{Store, key};
@@ -162,6 +164,41 @@ fn a_wrong_index_entry_is_found_and_repaired() {
     store.damage.clear();
     scrub(&mut store);
     assert_eq!(store.damage, [], "it is what it says again");
+}
+
+/// A record of a `consensus` bucket whose newest version is a delete marker.
+fn marked_deleted() -> EncodedSet {
+    let floor = Floor::default();
+    let mut set = VersionSet::empty().prepared(Actor(1), floor).adopted(floor);
+    let delete = ConditionalWrite {
+        change: Change::Delete,
+        condition: None,
+        beneath: None,
+        is_copy: false,
+        archived: None,
+        operation: OperationId(1),
+        about: Default::default(),
+        versioning: Versioning::Enabled,
+        upload_ttl_ms: None,
+        is_retry: false,
+        may_be_applied: false,
+    };
+    set.decide(delete, floor, 0);
+    EncodedSet::bounded(&set).unwrap()
+}
+
+#[test]
+fn index_entries_of_an_earlier_release_are_not_taken_for_corruption() {
+    let (files, disk) = (SimFiles::new(), MemoryDisk::new());
+    let options = ShardOptions { segment_bytes: 64 * 1024, ..ShardOptions::small() };
+    let mut store = Store::open(&files, &disk, options, 1).unwrap();
+    store.put("long", &"v".repeat(10_000));
+    store.settle();
+    store.apply("deleted", StoreWrite::Vote { set: Some(marked_deleted()), proposal: None });
+    (0..10).for_each(|_| store.pass_ms(200));
+    assert_eq!(disk.reduce_to_format_4(), 2);
+    scrub(&mut store);
+    assert_eq!(store.damage, []);
 }
 
 #[test]
