@@ -554,31 +554,38 @@ def test_a_repeated_completion_is_checked_too(s3, at):
     assert code(s3.complete_multipart_upload, **upload) == "InvalidPart"
 
 
-def test_a_completed_upload_takes_no_part_although_its_record_is_left(site, s3, bucket, at):
+def complete_and_leave_records(site, s3, at):
+    """Leaves what a gateway leaves if it dies just after the finish. Returns the upload and its list of parts."""
     upload = at | {"UploadId": s3.create_multipart_upload(**at)["UploadId"]}
     etag = s3.upload_part(**upload, PartNumber=1, Body=b"one")["ETag"]
-    record = open_record(site, bucket, upload["UploadId"])
-    part = site.kv("get", f"part/{upload['UploadId']}/00001", "-b", "s3_state")
+    record, part_key = open_record(site, at["Bucket"], upload["UploadId"]), f"part/{upload['UploadId']}/00001"
+    part = site.kv("get", part_key, "-b", "s3_state")
     parts = {"Parts": [{"PartNumber": 1, "ETag": etag}]}
     s3.complete_multipart_upload(**upload, MultipartUpload=parts)
-    # This is what a gateway leaves if it dies just after the finish.
+    until(lambda: not site.kv("ls", part_key, "-b", "s3_state"))
     site.kv("put", "--base64-key", record, "", "-b", "s3_state")
+    site.kv("put", part_key, "-", "-b", "s3_state", stdin=part)
+    return upload, parts
+
+
+def test_a_completed_upload_takes_no_part_although_its_record_is_left(site, s3, bucket, at):
+    upload, _ = complete_and_leave_records(site, s3, at)
     assert code(s3.upload_part, **upload, PartNumber=1, Body=b"two") == "NoSuchUpload"
     assert "Uploads" not in s3.list_multipart_uploads(Bucket=bucket)
 
-    s3.delete_object(**at)
-    until(lambda: not site.kv("ls", f"part/{upload['UploadId']}/", "-b", "s3_state"))
 
-    def is_refused_with_both_records():
-        site.kv("put", "--base64-key", record, "", "-b", "s3_state")
-        site.kv("put", f"part/{upload['UploadId']}/00001", "-", "-b", "s3_state", stdin=part)
+def test_a_deleted_object_is_not_completed_again_although_its_records_are_left(site, s3, bucket, at):
+    def refused_while_it_has_fragments():
+        upload, parts = complete_and_leave_records(site, s3, at)
+        s3.delete_object(**at)
         refusal = code(s3.complete_multipart_upload, **upload, MultipartUpload=parts)
-        # The requests above delete the part's record in the background, and one of them may be late.
+        assert keys(s3, bucket) == []
+        # A finish looks for the parts first, and fragment GC removes them about two seconds after the delete.
         assert refusal in ("NoSuchUpload", "InvalidPart")
-        return refusal == "NoSuchUpload"
+        return upload["UploadId"] if refusal == "NoSuchUpload" else None
 
-    until(is_refused_with_both_records)
-    assert "Uploads" not in s3.list_multipart_uploads(Bucket=bucket)
+    refused = until(refused_while_it_has_fragments)
+    assert refused not in [it["UploadId"] for it in s3.list_multipart_uploads(Bucket=bucket).get("Uploads", [])]
 
 
 def test_a_user_is_never_taken_for_the_public(s3, bucket):

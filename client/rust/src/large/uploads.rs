@@ -41,10 +41,10 @@ impl Bucket {
         settings.read(self, Request::Uploads(list), only!(Response::Uploads)).send().await
     }
 
-    /// Lists the durable parts of an open upload.
+    /// Lists the readable parts of an upload. The node does not check that the upload is still open.
     ///
     /// # Errors
-    /// [`OperationError`]; [`NoSuchUpload`](kvorum_protocol::RequestError::NoSuchUpload) when it has ended.
+    /// [`OperationError`].
     pub async fn uploaded_parts(
         &self,
         key: impl Into<Bytes>,
