@@ -82,6 +82,7 @@ class Values:
             "restart: s until healthy": seconds,
             "restart: s of that after loading the index": self.seconds_since_index_loaded(),
             "restart: visits": self.cluster.metric(VISITS) - before,
+            "restart: MiB of memory after that": resident_mib(self.cluster.processes[self.victim].pid),
         }
 
     def kill(self):

@@ -31,6 +31,9 @@ def arguments():
     )
     parser.add_argument("sections", nargs="*", metavar="SECTION", help="what to measure [default: all]")
     parser.add_argument("--baseline", type=Path, metavar="KV", help="also measure this binary, in turns")
+    parser.add_argument(
+        "--only", action="append", metavar="NAME", help="take only this measurement of a section; can be repeated"
+    )
     parser.add_argument("--turns", type=int, default=3, help="measurements behind each median [default: 3]")
     parser.add_argument("--shrink", type=int, default=1, metavar="FACTOR", help="divide the amounts of data by this")
     parser.add_argument(
@@ -54,6 +57,17 @@ def arguments():
     return options
 
 
+def selected(section, measurements, names):
+    """The measurements with these names, or all of them if no name is given."""
+    if not names:
+        return measurements
+    known = [measurement.__name__ for measurement in measurements]
+    for name in names:
+        if name not in known:
+            sys.exit(f"the section {section.name} has no measurement {name}; it has: {' '.join(known)}")
+    return [measurement for measurement in measurements if measurement.__name__ in names]
+
+
 def measure(section, sizes, options):
     """The medians by figure and build, one for each size. All clusters stay up, so that the turns can alternate."""
     results = defaultdict(lambda: {build: [[] for _ in sizes] for build in options.binaries})
@@ -62,7 +76,7 @@ def measure(section, sizes, options):
         for (step, size), (build, binary) in itertools.product(enumerate(sizes), options.binaries.items()):
             print(f"{section.name}: preparing {size:,} {section.unit} for {binary}", file=sys.stderr)
             setup = Setup(binary, size, options.shrink, options.patience, clusters)
-            measurements[build, step] = section.prepare(setup)
+            measurements[build, step] = selected(section, section.prepare(setup), options.only)
         for index, own in enumerate(measurements["own", 0]):
             for turn in range(options.turns):
                 print(f"{section.name}: {own.__name__}, turn {turn + 1} of {options.turns}", file=sys.stderr)
