@@ -1,7 +1,7 @@
 //! A scrub detects corruption, identifies the affected records, and reports nothing on an intact store.
 
-use kvorum_protocol::version::{Actor, ConditionalWrite, Floor};
-use kvorum_protocol::{Change, EncodedSet, OperationId, RecordKey, VersionSet, Versioning};
+use kvorum_protocol::version::{Actor, Floor};
+use kvorum_protocol::{Change, EncodedSet, RecordKey, VersionSet};
 use kvorum_store::memory_index::{IndexDamage, MemoryDisk};
 use kvorum_store::sim_files::SimFiles;
 use kvorum_store::{
@@ -9,7 +9,7 @@ use kvorum_store::{
     Upkeep,
 };
 
-use crate::support::{Store, key};
+use crate::support::{Store, key, versioned};
 
 /// Runs a scrub to its end and returns how long it took.
 fn scrub(store: &mut Store) -> u64 {
@@ -170,20 +170,7 @@ fn a_wrong_index_entry_is_found_and_repaired() {
 fn marked_deleted() -> EncodedSet {
     let floor = Floor::default();
     let mut set = VersionSet::empty().prepared(Actor(1), floor).adopted(floor);
-    let delete = ConditionalWrite {
-        change: Change::Delete,
-        condition: None,
-        beneath: None,
-        is_copy: false,
-        archived: None,
-        operation: OperationId(1),
-        about: Default::default(),
-        versioning: Versioning::Enabled,
-        upload_ttl_ms: None,
-        is_retry: false,
-        may_be_applied: false,
-    };
-    set.decide(delete, floor, 0);
+    set.decide(versioned(Change::Delete), floor, 0);
     EncodedSet::bounded(&set).unwrap()
 }
 

@@ -1,8 +1,7 @@
 //! Compaction keeps exactly the live records, removal markers last as long as needed, and a full disk refuses writes without stopping the
 //! store.
 
-use kvorum_protocol::version::ConditionalWrite;
-use kvorum_protocol::{Change, OperationId, Replaces, VersionEdit, Versioning};
+use kvorum_protocol::{Change, Replaces, VersionEdit};
 use kvorum_store::memory_index::{IndexDamage, MemoryDisk};
 use kvorum_store::sim_files::SimFiles;
 use kvorum_store::{
@@ -10,7 +9,7 @@ use kvorum_store::{
 };
 
 use crate::support::history::{History, Mix, Rng};
-use crate::support::{Store, update};
+use crate::support::{Store, update, versioned};
 
 fn open(files: &SimFiles, options: ShardOptions, seed: u64) -> Store {
     Store::open(files, &MemoryDisk::new(), options, seed).unwrap()
@@ -44,19 +43,7 @@ fn delete(store: &mut Store, name: &str, operation: u128) -> Token {
 }
 
 fn remove_version(store: &mut Store, name: &str) -> Token {
-    let write = Some(ConditionalWrite {
-        change: Change::Edit(1, VersionEdit::Remove.into()),
-        condition: None,
-        beneath: None,
-        is_copy: false,
-        archived: None,
-        operation: OperationId(1),
-        about: Default::default(),
-        versioning: Versioning::Enabled,
-        upload_ttl_ms: None,
-        is_retry: false,
-        may_be_applied: false,
-    });
+    let write = Some(versioned(Change::Edit(1, VersionEdit::Remove.into())));
     let proposal = Proposal {
         won: None,
         write,

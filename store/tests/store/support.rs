@@ -9,9 +9,10 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use kvorum_antientropy::{LEAVES, Sum};
+use kvorum_protocol::version::ConditionalWrite;
 use kvorum_protocol::{
     BucketName, Change, EncodedSet, Key, OperationId, RecordKey, Replaces, Run, SetDigest,
-    VersionSet,
+    VersionSet, Versioning,
 };
 use kvorum_ring::{ClassId, NodeId, PartitionCount};
 use kvorum_store::memory_index::{MemoryDisk, MemoryIndex};
@@ -99,6 +100,23 @@ pub(crate) fn value(text: &str) -> Change {
 
 pub(crate) fn update(replaces: Replaces, change: Change, operation: u128) -> StoreWrite {
     StoreWrite::update(replaces, change, OperationId(operation))
+}
+
+/// A write without a condition to a `consensus` bucket that has versioning enabled.
+pub(crate) fn versioned(change: Change) -> ConditionalWrite {
+    ConditionalWrite {
+        change,
+        condition: None,
+        beneath: None,
+        is_copy: false,
+        archived: None,
+        operation: OperationId(1),
+        about: Default::default(),
+        versioning: Versioning::Enabled,
+        upload_ttl_ms: None,
+        is_retry: false,
+        may_be_applied: false,
+    }
 }
 
 /// The live values of a set, as text.
