@@ -4,6 +4,7 @@
 //! keys. A key takes about 60 bytes of memory. Each of the two orders adds the suffix that it does not share with the previous key.
 //!
 //! - `memory.rs`: the entries in `pages.rs`, and the second order in `ordered_keys.rs`. Both consist of `page.rs`.
+//! - `merge.rs`: derives the second order from the entries.
 //! - `encoding.rs`: the format of the entries.
 //! - `journal.rs`: persistence and recovery of the pages.
 //! - `database.rs`: the wrapper around sled.
@@ -14,6 +15,7 @@ mod database;
 mod encoding;
 mod journal;
 mod memory;
+mod merge;
 mod ordered_keys;
 mod page;
 mod pages;

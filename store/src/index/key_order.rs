@@ -106,6 +106,11 @@ pub(crate) fn partition_in(index_key: &[u8]) -> Option<PartitionId> {
     Some(PartitionId(u32::from_be_bytes(bytes)))
 }
 
+/// The beginning of an index key that all keys of its partition share. `None` if the key is too short.
+pub(crate) fn partition_prefix(index_key: &[u8]) -> Option<&[u8]> {
+    index_key.get(..PARTITION.end)
+}
+
 /// Replaces the contents of `out` with the ordered key of an index key that has a partition.
 pub(crate) fn write_ordered_key(index_key: &[u8], out: &mut Vec<u8>) {
     out.clear();

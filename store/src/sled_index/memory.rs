@@ -1,10 +1,9 @@
 //! The index in memory: its entries, and their keys in the second order.
 
-use super::encoding::decode_entry;
-use super::ordered_keys::OrderedKeys;
+use super::merge::in_second_order;
+use super::ordered_keys::{OrderedKeys, listed};
 use super::page::Page;
-use super::pages::{Bound, Pages};
-use crate::index::key_order::Listed;
+use super::pages::Pages;
 
 #[derive(Debug)]
 pub(super) struct Memory {
@@ -12,20 +11,10 @@ pub(super) struct Memory {
     pub(super) ordered: OrderedKeys,
 }
 
-/// An entry that does not decode is left out. The check of the index at startup reports it.
-fn listed(key: &[u8], value: &[u8]) -> Option<Listed> {
-    Listed::of(key, &decode_entry(value).ok()?)
-}
-
 impl Memory {
     /// Derives the second order from the entries.
     pub(super) fn new(pages: Pages) -> Memory {
-        let mut ordered = OrderedKeys::new();
-        let mut next = Some(Bound::new());
-        while let Some(bound) = next {
-            pages.page_of(&bound).for_each(|key, value| ordered.set(key, listed(key, value)));
-            next = pages.bound_above(&bound);
-        }
+        let ordered = OrderedKeys::of_sorted(in_second_order(&pages));
         Memory { pages, ordered }
     }
 

@@ -9,7 +9,8 @@ use std::ops::{Bound, ControlFlow};
 use kvorum_ring::PartitionId;
 use smallvec::SmallVec;
 
-use super::page::{Page, Scratch};
+use super::encoding::decode_entry;
+use super::page::{Page, Scratch, common};
 use crate::index::key_order::{Listed, partition_in, write_ordered_key};
 use crate::index::{KeyFilter, OrderedRange};
 use crate::limits::ORDERED_PAGE_BYTES;
@@ -20,6 +21,12 @@ const PAGE_OVERHEAD_BYTES: usize = 160;
 
 /// The most records of one key. Their varints fit into the 255 bytes of a page's value.
 const RECORDS_OF_KEY: usize = 40;
+
+/// The size of the pages that are built at startup. It leaves room for new keys, as pages that have been split do.
+const BUILT_PAGE_BYTES: usize = ORDERED_PAGE_BYTES * 3 / 4;
+
+/// A key of the second order, while that is built.
+pub(super) type OrderedKey = SmallVec<[u8; 56]>;
 
 /// A page's lowest possible key. Most fit inline, so a search follows no pointer out of the tree.
 type PageBound = SmallVec<[u8; 32]>;
@@ -72,14 +79,53 @@ fn records_in(mut value: &[u8]) -> impl Iterator<Item = Listed> {
     std::iter::from_fn(move || take_varint(&mut value).map(Listed::from_number))
 }
 
+/// Writes the value of a key with these records, which are sorted.
+fn write_records(records: impl IntoIterator<Item = Listed>, value: &mut Vec<u8>) {
+    for record in records.into_iter().take(RECORDS_OF_KEY) {
+        put_varint(value, record.to_number());
+    }
+}
+
+/// An entry that does not decode is left out. The check of the index at startup reports it.
+pub(super) fn listed(key: &[u8], value: &[u8]) -> Option<Listed> {
+    Listed::of(key, &decode_entry(value).ok()?)
+}
+
 impl OrderedKeys {
-    pub(super) fn new() -> OrderedKeys {
-        OrderedKeys {
-            pages: BTreeMap::from([(PageBound::new(), CountedPage::default())]),
-            bytes: PAGE_OVERHEAD_BYTES,
+    /// Builds the order from ascending records.
+    pub(super) fn of_sorted(records: impl Iterator<Item = (OrderedKey, Listed)>) -> OrderedKeys {
+        let mut order = OrderedKeys {
+            pages: BTreeMap::new(),
+            bytes: 0,
             key: Vec::new(),
             scratch: Scratch::default(),
+        };
+        let (mut bound, mut page) = (PageBound::new(), Page::default());
+        let (mut previous, mut value) = (OrderedKey::new(), Vec::new());
+        let mut records = records.peekable();
+        while let Some((key, first)) = records.next() {
+            let mut of_key = SmallVec::<[Listed; 2]>::from_elem(first, 1);
+            while let Some((_, other)) = records.next_if(|(next, _)| *next == key) {
+                of_key.push(other);
+            }
+            if page.len() >= BUILT_PAGE_BYTES {
+                order.add_page(bound, std::mem::take(&mut page));
+                bound = key[..=common(&previous, &key)].into();
+                previous.clear();
+            }
+            value.clear();
+            write_records(of_key, &mut value);
+            page.push(&previous, &key, &value);
+            previous = key;
         }
+        order.add_page(bound, page);
+        order
+    }
+
+    fn add_page(&mut self, bound: PageBound, mut page: Page) {
+        page.shrink_to_fit();
+        self.bytes += page.capacity() + PAGE_OVERHEAD_BYTES;
+        self.pages.insert(bound, CountedPage { counts: Counts::of(&page), page });
     }
 
     /// Approximate memory of all pages, in bytes.
@@ -101,9 +147,7 @@ impl OrderedKeys {
             let others = records_in(old).filter(|it| it.partition != partition);
             let mut records = SmallVec::<[Listed; 2]>::from_iter(others.chain(listed));
             records.sort_unstable();
-            for record in records.into_iter().take(RECORDS_OF_KEY) {
-                put_varint(new, record.to_number());
-            }
+            write_records(records, new);
             counted.counts.change(old, -1);
             counted.counts.change(new, 1);
         });
@@ -176,7 +220,7 @@ mod tests {
     #[test]
     fn a_key_takes_few_bytes_and_none_once_it_is_removed() {
         let keys = 20_000;
-        let mut order = OrderedKeys::new();
+        let mut order = OrderedKeys::of_sorted(std::iter::empty());
         for step in 0..keys {
             set(&mut order, step * 7_919 % keys, Some(false));
         }
@@ -189,7 +233,7 @@ mod tests {
 
     #[test]
     fn a_range_of_live_keys_skips_the_pages_of_tombstones() {
-        let mut order = OrderedKeys::new();
+        let mut order = OrderedKeys::of_sorted(std::iter::empty());
         for number in 0..5_000 {
             set(&mut order, number, Some(false));
         }

@@ -69,7 +69,7 @@ struct Place<'a> {
 }
 
 /// The length of the longest common prefix.
-fn common(one: &[u8], other: &[u8]) -> usize {
+pub(super) fn common(one: &[u8], other: &[u8]) -> usize {
     one.iter().zip(other).take_while(|(one, other)| one == other).count()
 }
 
@@ -97,13 +97,22 @@ impl Page {
     ) -> Page {
         let (mut page, mut last) = (Page::default(), None::<K>);
         for (key, value) in pairs {
-            let shared = last.map_or(0, |last| common(last.as_ref(), key.as_ref()));
-            let (rest, length) = (&key.as_ref()[shared..], value.as_ref().len());
-            Item { shared, rest, length }.write(&mut page.items);
-            page.values.extend_from_slice(value.as_ref());
+            page.push(last.as_ref().map_or(&[], K::as_ref), key.as_ref(), value.as_ref());
             last = Some(key);
         }
         page
+    }
+
+    /// Appends a key that is above `last`, the page's last key. That is empty if the page is.
+    pub(super) fn push(&mut self, last: &[u8], key: &[u8], value: &[u8]) {
+        let shared = common(last, key);
+        Item { shared, rest: &key[shared..], length: value.len() }.write(&mut self.items);
+        self.values.extend_from_slice(value);
+    }
+
+    pub(super) fn shrink_to_fit(&mut self) {
+        self.items.shrink_to_fit();
+        self.values.shrink_to_fit();
     }
 
     /// Like [`Page::of`], but begins another page after [`PAGE_BYTES`].

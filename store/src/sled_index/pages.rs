@@ -6,6 +6,7 @@
 //! level is then an array of integers that stays short for any number of keys.
 
 use std::hint::black_box;
+use std::ops::ControlFlow;
 
 use smallvec::SmallVec;
 
@@ -159,6 +160,20 @@ impl Pages {
         let (group, at) = self.locate(key);
         let above = self.groups[group].get(at + 1).or_else(|| self.groups.get(group + 1)?.first());
         above.map(|entry| entry.bound.clone())
+    }
+
+    /// Visits the keys from `start` on, until the visitor breaks.
+    pub(super) fn visit(
+        &self,
+        start: &[u8],
+        mut visit: impl FnMut(&[u8], &[u8]) -> ControlFlow<()>,
+    ) {
+        let mut next = Some(Bound::from(start));
+        while let Some(from) = next
+            && self.page_of(&from).visit(&from, &mut visit).is_continue()
+        {
+            next = self.bound_above(&from);
+        }
     }
 
     fn change<T>(&mut self, key: &[u8], change: impl FnOnce(&mut Entry) -> T) -> T {

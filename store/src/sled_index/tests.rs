@@ -10,13 +10,16 @@ use tempfile::TempDir;
 
 use super::database::{BLOBS_DIRECTORY, DATA_FILE};
 use super::journal::{Journal, play};
+use super::memory::Memory;
+use super::ordered_keys::visit_page;
 use super::page::Page;
-use super::pages::{Bound, Pages};
+use super::pages::Pages;
 use super::{SledOpener, decode_entry, decode_sentinel, encode_entry, encode_sentinel};
 use crate::conformance::index_checks;
 use crate::fuzz::Target;
 use crate::index::{
-    EntryState, EntrySum, Index, IndexBatch, IndexEntry, IndexError, IndexOpener, Sentinel, verify,
+    EntryState, EntrySum, Index, IndexBatch, IndexEntry, IndexError, IndexOpener, KeyFilter,
+    OrderedRange, Sentinel, verify,
 };
 use crate::log::{Location, SegmentId, put_varint};
 use crate::random::Stream;
@@ -272,14 +275,11 @@ fn any_changes(stream: &mut Stream, model: &Map) -> Map {
 }
 
 fn contents(pages: &Pages, start: &[u8]) -> Vec<(Vec<u8>, Vec<u8>)> {
-    let (mut found, mut next) = (Vec::new(), Some(Bound::from(start)));
-    while let Some(from) = next {
-        let _ = pages.page_of(&from).visit(&from, |key, value| {
-            found.push((key.to_vec(), value.to_vec()));
-            ControlFlow::<()>::Continue(())
-        });
-        next = pages.bound_above(&from);
-    }
+    let mut found = Vec::new();
+    pages.visit(start, |key, value| {
+        found.push((key.to_vec(), value.to_vec()));
+        ControlFlow::Continue(())
+    });
     found
 }
 
@@ -344,6 +344,47 @@ fn after_every_batch_memory_and_a_start_from_the_disk_hold_what_a_sorted_map_doe
             }
         }
     }
+}
+
+/// The ordered keys that pass a filter, with their partitions.
+fn listing(memory: &Memory, filter: KeyFilter) -> Vec<(Vec<u8>, u32)> {
+    let (mut found, mut next) = (Vec::new(), Some(Vec::new()));
+    while let Some(start) = next {
+        let range = OrderedRange { prefix: &[], start: &start, filter };
+        let Some((page, rest)) = memory.ordered.first_page(range) else { break };
+        let _ = visit_page(&page, range, &mut |key, partition| {
+            found.push((key.to_vec(), partition.0));
+            ControlFlow::Continue(())
+        });
+        next = rest;
+    }
+    found
+}
+
+#[test]
+fn a_start_derives_the_second_order_that_the_changes_have_built() {
+    let mut stream = Stream::new(0, "second order");
+    let (mut running, mut restarted) = (Memory::new(Pages::new()), Memory::new(Pages::new()));
+    for batch in 0..200 {
+        let mut changes = any_changes(&mut stream, &Map::new());
+        // One in five stays empty, or does not decode.
+        for value in changes.values_mut().filter(|_| !stream.one_in(5)) {
+            let values = (value.len() % 3) as _;
+            value.clear();
+            encode_entry(&IndexEntry { values, ..entry(1) }, value);
+        }
+        for page in Page::several(&changes) {
+            running.apply(&page);
+            restarted.apply(&page);
+        }
+        if stream.one_in(10) {
+            restarted = Memory::new(restarted.pages);
+        }
+        for filter in KeyFilter::EACH {
+            assert!(listing(&restarted, filter) == listing(&running, filter), "batch {batch}");
+        }
+    }
+    assert!(listing(&restarted, KeyFilter::All).len() > 500);
 }
 
 #[test]
