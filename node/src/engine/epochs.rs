@@ -343,6 +343,12 @@ impl Engine {
         self
     }
 
+    /// Says whether the store was opened with records. Call this before the first input.
+    pub fn with_records(mut self, has_records: bool) -> Engine {
+        self.peers.has_started_with_records = has_records;
+        self
+    }
+
     /// Says whether the node's log has had a catalog. Call this after [`Engine::resume`], and before the first input.
     pub fn with_earlier_catalog(mut self, has_had_catalog: bool) -> Engine {
         let is_ignored = Planted::LostCatalogReplaced.is_armed(self.options.planted);

@@ -158,7 +158,8 @@ async fn work(directory: &mut Directory, config: &Config, ready: Ready) -> Resul
     let guard = Guard::new(known_access, clock, client_events, &meters);
     let (admission, clock_off) = (guard.admission.clone(), guard.clock_off.clone());
     let acceptors = acceptors(config, &security, process, guard);
-    let mut engine = engine(directory, config, &cluster, resumed);
+    let mut engine =
+        engine(directory, config, &cluster, resumed).with_records(shard.stats().keys > 0);
     engine.note_last_loss(last_loss.number());
     let driver = Driver::new(Parts {
         me: config.node.id,

@@ -78,6 +78,8 @@ pub(crate) struct Peers {
     /// Since this process started, a member of the layout has sent a frame in this node's epoch. Until then, this node may have been
     /// declared lost while it was down.
     pub(crate) has_confirmed_epoch: bool,
+    /// The store had records when this process started.
+    pub(crate) has_started_with_records: bool,
 }
 
 impl Peers {
@@ -100,6 +102,7 @@ impl Peers {
             handovers: BTreeMap::new(),
             own_handovers: random_number(seed, "handovers"),
             has_confirmed_epoch: false,
+            has_started_with_records: false,
         }
     }
 

@@ -27,8 +27,9 @@
 //!
 //! An epoch change restarts a write that has not been answered. It restarts as a retry if it has already reached the store.
 //!
-//! `delete` reads before a delete, `hints` uses fallbacks, and `reply` answers the client.
+//! `confirm` delays the first writes after a restart, `delete` reads before a delete, `hints` uses fallbacks, and `reply` answers the client.
 
+mod confirm;
 mod delete;
 mod hints;
 mod reply;
@@ -105,6 +106,8 @@ enum Phase {
     /// A delete reads the key, and then checks that the local record covers what it `found`.
     /// Until the get has answered, a local read is a late result of the lookup.
     Reading { found: Option<Clock> },
+    /// This node has restarted, and waits for a member to confirm its epoch.
+    Confirming,
     /// The local store mints a dot, or merges the record of an earlier attempt.
     Applying { earlier: Option<Found> },
     /// The local store lacks the value to delete or the upload to end, and is catching up from other nodes.
@@ -271,6 +274,9 @@ impl Put {
             let (needed, got) = (self.copies.needed(), self.copies.owners().awaited().len());
             let (needed, got, causes) = (small(needed), small(got), self.copies.failures());
             return self.fail(turn, RequestError::Unavailable { needed, got, causes });
+        }
+        if self.awaits_confirmation(turn) {
+            return Progress::Waiting;
         }
         self.phase = Phase::Applying { earlier: None };
         let has_context = matches!(self.write.replaces, Replaces::Context { .. });
@@ -482,6 +488,7 @@ impl Machine for Put {
                 check.receive(from, wall_ms, turn.now.mono_ns);
                 self.check_clocks(turn)
             }
+            (Phase::Confirming, _) if turn.peers.has_confirmed_epoch => self.resume(turn),
             (Phase::LookingUp(lookup), PeerMessage::Fetched { outcome, rebuilding, .. }) => {
                 lookup.note_handovers(turn, from);
                 let result = lookup.handle_reply(turn, from, outcome, rebuilding);
@@ -511,6 +518,7 @@ impl Machine for Put {
                 let result = lookup.lose(node, OwnerCause::Unreachable);
                 self.follow(turn, result)
             }
+            Phase::Confirming => self.resume(turn),
             _ => self.advance(turn),
         }
     }
@@ -537,6 +545,7 @@ impl Machine for Put {
             | Phase::LookingUp(_)
             | Phase::Reading { .. }
             | Phase::CatchingUp
+            | Phase::Confirming
             | Phase::Searching => {
                 self.hand_off(turn);
                 Progress::Done
@@ -555,6 +564,7 @@ impl Machine for Put {
                 check.expire();
                 self.check_clocks(turn)
             }
+            Phase::Confirming => self.resume(turn),
             Phase::LookingUp(lookup) if !is_over => {
                 let result = lookup.handle_timeout(turn);
                 self.follow(turn, result)

@@ -371,7 +371,9 @@ impl World {
         let store = *node.store.insert(opened.shard.store_id());
         let kept = resume(node.kept.as_deref(), store, view.epoch.clone());
         let seed = node.draw(Purpose::EngineSeed);
-        let mut engine = Engine::new(node.id, node.engine_options, seed, view).resume(kept);
+        let mut engine = Engine::new(node.id, node.engine_options, seed, view)
+            .resume(kept)
+            .with_records(opened.report.keys > 0);
         if self.tombstone_gc_paused {
             let (kind, paused) = (TaskKind::Reclaims, true);
             engine.handle(node.now(self.schedule.now_ns()), Input::TaskPaused { kind, paused });
