@@ -1,7 +1,6 @@
 //! What all commands share: common arguments, output, errors, exit codes, signals and the async runtime.
 
 pub(crate) mod args;
-pub(crate) mod closed_output;
 pub(crate) mod encoding;
 pub(crate) mod exit_code;
 pub(crate) mod failure;
@@ -11,6 +10,7 @@ pub(crate) mod progress;
 pub(crate) mod question;
 pub(crate) mod remark_queue;
 pub(crate) mod signals;
+pub(crate) mod standard_streams;
 
 use futures_util::future::LocalBoxFuture;
 

@@ -130,11 +130,21 @@ def test_a_second_watch_on_one_state_is_refused(cluster):
 def test_a_closed_output_takes_no_events_and_no_export(cluster):
     site = cluster(1)
     site.kv("put", "dark", "on")
-    for command in "watch --once --state state", "export":
+    for command in "watch --once --state state", "export", "export /dev/stdout":
         site.run("sh", "-c", f'"$0" {command} >&-', KV, exits=6)
     for command in "watch --once --state state", "export", "get dark":
         site.run("sh", "-c", f'"$0" {command} 1</dev/null', KV, exits=6)
     assert b"dark" in site.kv("watch", "--once", "--state", "state")
+
+
+def test_an_unreadable_input_is_not_taken_for_an_empty_one(cluster):
+    site = cluster(1)
+    site.kv("put", "dark", "on")
+    for command in "put dark --file -", "import":
+        for redirection in "<&-", "0>/dev/null":
+            refused = site.run("sh", "-c", f'"$0" {command} {redirection}', KV, exits=2)
+            assert b"cannot read standard input" in refused.stderr
+    assert site.kv("get", "dark").strip() == b"on"
 
 
 def test_watches_and_mirrors_say_when_they_reach_too_few_owners(cluster):

@@ -17,7 +17,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
 use std::fs::File;
 use std::io::{self, Seek, SeekFrom};
-use std::os::fd::AsFd;
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -54,6 +53,7 @@ use crate::terminal::args::ConnectionArguments;
 use crate::terminal::encoding::{bytes_text, key_text, quoted};
 use crate::terminal::exit_code::ExitCode;
 use crate::terminal::failure::{Failure, Outcome};
+use crate::terminal::files::open_standard_input;
 use crate::terminal::output::{Output, units};
 use crate::terminal::progress::KeyProgress;
 
@@ -182,7 +182,7 @@ pub(crate) async fn run(options: &ImportArguments, output: Output) -> Outcome<Ex
     let unread = |error: io::Error| Failure::usage(format!("cannot read {name}: {error}"));
     let mut file = match &path {
         Some(path) => File::open(path),
-        None => io::stdin().as_fd().try_clone_to_owned().map(File::from),
+        None => open_standard_input(),
     }
     .map_err(unread)?;
     let output = output.beside_input(&file);

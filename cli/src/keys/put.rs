@@ -26,6 +26,7 @@ use crate::terminal::failure::{Failure, Outcome};
 use crate::terminal::files::is_standard;
 use crate::terminal::output::{Output, units};
 use crate::terminal::progress::ByteProgress;
+use crate::terminal::standard_streams;
 
 pub(crate) const PUT_EXAMPLES: &str = "\
 Examples:
@@ -296,7 +297,11 @@ impl Source {
     pub(super) fn open(&self) -> Outcome<kvorum_client::Source> {
         Ok(match self {
             Source::Argument(bytes) => bytes.clone().into_vec().into(),
-            Source::Stdin => kvorum_client::Source::stream(tokio::io::stdin()),
+            Source::Stdin => {
+                let unread = |error| Failure::usage(format!("cannot read standard input: {error}"));
+                standard_streams::input().map_err(unread)?;
+                kvorum_client::Source::stream(tokio::io::stdin())
+            }
             Source::File(path) => {
                 File::open(path).map_err(|error| Failure::file("read", path, &error))?.into()
             }

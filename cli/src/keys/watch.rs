@@ -19,13 +19,13 @@ use tokio::time::{Instant, sleep_until};
 use crate::connect::{connect, explain};
 use crate::keys::{crdt, get};
 use crate::terminal::args::{ConnectionArguments, DEFAULT_BUCKET};
-use crate::terminal::closed_output;
 use crate::terminal::encoding::{base64, from_base64, inert, key_json, key_text};
 use crate::terminal::exit_code::ExitCode;
 use crate::terminal::failure::{Failure, Outcome};
 use crate::terminal::files::{open_state, write_state};
 use crate::terminal::output::Output;
 use crate::terminal::signals::Signals;
+use crate::terminal::standard_streams;
 use crate::terminal::wait_on;
 
 mod journal;
@@ -107,7 +107,7 @@ pub(crate) fn run(options: &WatchArguments, output: Output) -> Outcome<ExitCode>
 }
 
 async fn follow(options: &WatchArguments, output: Output) -> Outcome<ExitCode> {
-    closed_output::check()?;
+    standard_streams::check_output()?;
     let _lock = options.state.as_deref().map(lock::StateLock::take).transpose()?;
     let (mut state, origin) = options.load()?;
     let mut journal = options.open_journal(&mut state)?;

@@ -48,10 +48,15 @@ pub(crate) fn read_text(path: &Path) -> Outcome<String> {
 /// # Errors
 /// As for [`read_text`].
 pub(crate) fn read_text_up_to(path: &Path, most_bytes: u64) -> Outcome<String> {
-    let file = if is_standard(path) { duplicate(io::stdin().as_fd()) } else { File::open(path) };
+    let file = if is_standard(path) { open_standard_input() } else { File::open(path) };
     let bytes = read_up_to(file, path, most_bytes)?;
     let text = text::decode(&bytes).map(Cow::into_owned);
     text.map_err(|error| Failure::usage(format!("{}: {error}", path.display())))
+}
+
+/// The standard input as a file, which has no buffer and may be seekable.
+pub(crate) fn open_standard_input() -> io::Result<File> {
+    duplicate(super::standard_streams::input()?.as_fd())
 }
 
 fn read_up_to(file: io::Result<File>, path: &Path, most_bytes: u64) -> Outcome<Vec<u8>> {

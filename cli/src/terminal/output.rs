@@ -96,7 +96,7 @@ impl Output {
 
     /// Prints a line on standard output.
     pub(crate) fn line(&self, text: &str) -> Outcome<()> {
-        super::closed_output::check_not_read_only()?;
+        super::standard_streams::check_output_is_writable()?;
         let mut stdout = io::stdout().lock();
         stdout.write_all(self.stdout_style.escape(text).as_bytes())?;
         stdout.write_all(b"\n")?;
@@ -105,7 +105,7 @@ impl Output {
 
     /// Prints bytes on standard output, unchanged.
     pub(crate) fn raw(&self, bytes: &[u8]) -> Outcome<()> {
-        super::closed_output::check_not_read_only()?;
+        super::standard_streams::check_output_is_writable()?;
         let mut stdout = io::stdout().lock();
         stdout.write_all(bytes)?;
         Ok(stdout.flush()?)
@@ -353,6 +353,9 @@ const COLOURED: &str = "  {msg:<28} {bar:30.cyan/dim} {pos:>6}/{len:<6} {elapsed
 const PLAIN_SAID: &str = "  {msg:<28} {bar:30} {status}";
 const COLOURED_SAID: &str = "  {msg:<28} {bar:30.cyan/dim} {status}";
 
+/// The template for work of an unknown size, whose bar would always be full.
+const UNMEASURED: &str = "  {msg:<28} {spinner} {status}";
+
 /// The progress of a step: a bar on a terminal, and a line at the end.
 pub(crate) struct Step {
     title: String,
@@ -369,9 +372,10 @@ impl Step {
         Step::with([PLAIN, COLOURED], output, title, parts)
     }
 
-    /// Like `begin`, but the bar shows the text passed to `reach_saying` instead of a counter.
+    /// Like `begin`, but the bar shows the text passed to `reach_saying` instead of a counter. `parts` is 0 if their number is unknown.
     pub(crate) fn measured(output: Output, title: &str, parts: u64) -> Step {
-        Step::with([PLAIN_SAID, COLOURED_SAID], output, title, parts)
+        let templates = if parts == 0 { [UNMEASURED; 2] } else { [PLAIN_SAID, COLOURED_SAID] };
+        Step::with(templates, output, title, parts)
     }
 
     fn with([plain, coloured]: [&str; 2], output: Output, title: &str, parts: u64) -> Step {

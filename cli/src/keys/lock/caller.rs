@@ -69,7 +69,7 @@ fn start_guard() -> io::Result<Pid> {
     let mut guard = Command::new(program);
     guard.arg0(&*GUARD_NAME.to_string_lossy()).args(arguments.iter().skip(1));
     guard.env(CALLER_VARIABLE, getpid().as_raw_pid().to_string());
-    if crate::terminal::closed_output::was_closed() {
+    if crate::terminal::standard_streams::was_output_closed() {
         // Writes to this fail like those to a closed output, which the command would have inherited.
         guard.stdout(std::fs::File::open("/dev/null")?);
     }
