@@ -32,7 +32,6 @@ use crate::keys::in_flight::InFlight;
 use crate::keys::transfer::{deadline, read_quorum};
 use crate::keys::{crdt, get};
 use crate::terminal::args::ConnectionArguments;
-use crate::terminal::closed_output;
 use crate::terminal::encoding::{key_text, quoted};
 use crate::terminal::exit_code::ExitCode;
 use crate::terminal::failure::{Failure, Outcome};
@@ -40,6 +39,7 @@ use crate::terminal::files::{PartlyOverwritten, Target, beside, inherit, is_forb
 use crate::terminal::output::{Output, units};
 use crate::terminal::progress::KeyProgress;
 use crate::terminal::signals::{RemovalOnSignal, cannot_watch};
+use crate::terminal::standard_streams;
 
 pub(crate) const EXPORT_EXAMPLES: &str = "\
 Examples:
@@ -134,8 +134,9 @@ async fn export(options: &ExportArguments, output: Output) -> Outcome<ExitCode> 
     let bytes = sink.position.bytes;
     let destination = sink.close().map_err(unwritable)?;
     written?;
-    // An export without keys may be that of a cluster that has lost its data.
-    let is_emptied = keys == 0 && destination.replaces_more_than(bytes);
+    // An export with hardly any keys may be that of a cluster that has lost its data.
+    let expected_at_most = if keys == 0 { bytes } else { bytes.saturating_mul(10) };
+    let is_emptied = destination.replaces_more_than(expected_at_most);
     let older = destination.persist(is_emptied || !left_out.is_empty())?;
     progress.end(&format!("{}, {}", units::plural(keys, "key"), units::bytes(bytes)));
     if keys == 0 && left_out.is_empty() && !options.prefix.is_empty() {
@@ -161,7 +162,7 @@ fn conclude(
     if left_out.is_empty() {
         if let Some(older) = older {
             output.warn(&format!(
-                "the export has no keys, so the older file is kept as {}.",
+                "the export has no keys, or is much smaller than the older file, so that is kept as {}.",
                 older.display()
             ));
         }
@@ -442,11 +443,11 @@ enum Destination {
 
 impl Sink {
     fn open(path: Option<&Path>) -> Outcome<Sink> {
+        if path.is_none_or(|path| path == "/dev/stdout") {
+            standard_streams::check_output()?;
+        }
         let destination = match path {
-            None => {
-                closed_output::check()?;
-                Destination::Stdout
-            }
+            None => Destination::Stdout,
             Some(path) => {
                 Destination::open(path).map_err(|error| Failure::file("write", path, &error))?
             }
