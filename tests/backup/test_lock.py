@@ -451,6 +451,19 @@ def test_a_wait_of_zero_does_not_wait(site):
     site.kv("lock", "zero", "--wait", "0s", "--", KV, "lock", "zero", "--wait", "0s", "--", "true", exits=4)
 
 
+def test_a_release_that_is_answered_after_the_expiry_keeps_the_exit_code():
+    with Cluster() as site:
+        site.cluster(1).kv("bucket", "create", "locks", "--rule", "consensus")
+        node = site.impair_only_node()
+        # The release is sent after 60 % of the lease's time, and waits for 50 %.
+        script = f"kill -STOP {node.pid}; sleep 4.8; exit 3"
+        lock = start(site, KV, "lock", "late", "--ttl", "8s", "--", "sh", "-c", script)
+        until(lambda: state(node.pid) == "T")
+        time.sleep(8.1)
+        node.send_signal(signal.SIGCONT)
+        assert lock.wait() == 3
+
+
 def test_a_waiting_lock_notices_that_its_bucket_has_got_versioning(site):
     site.kv("bucket", "create", "later", "--rule", "consensus")
     site.kv("put", "job", "another holder", "-b", "later")

@@ -95,6 +95,7 @@ pub(crate) async fn run(options: &LockArguments, output: Output) -> Outcome<Exit
     let name = key_text(&lease.key);
     output.detail(|| format!("holding the lock {name} with token {}", lease.revision));
     let ran = supervise(&mut lease, relay, &options.command, caller, output).await;
+    let has_ended_in_time = lease.cannot_have_expired();
     let released = lease.release().await;
     let Ended { code, has_ended_leftovers } = ran.map_err(|it| with_renewal_error(it, &lease))?;
     if has_ended_leftovers {
@@ -102,6 +103,8 @@ pub(crate) async fn run(options: &LockArguments, output: Output) -> Outcome<Exit
     }
     match released {
         Ok(true) => {}
+        // The cluster has answered so late that the key may have expired after the command's end.
+        Ok(false) if has_ended_in_time && !lease.cannot_have_expired() => {}
         Ok(false) => {
             return Err(lost(&lease.key, "its key had expired or changed when the command ended"));
         }

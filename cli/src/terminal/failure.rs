@@ -10,8 +10,11 @@ use serde_json::{Map, Value, json};
 use crate::terminal::exit_code::ExitCode;
 use crate::terminal::files::PartlyOverwritten;
 
-/// Errors that no other argument would avoid: a full or failing disk, too many open files, and an unreachable network file system.
-const DISK_ERRORS: [Errno; 11] = [
+/// Errors that no other argument would avoid: a full or failing disk, too many open files or processes, a lack of memory, and an
+/// unreachable network file system.
+const DISK_ERRORS: [Errno; 13] = [
+    Errno::AGAIN,
+    Errno::NOMEM,
     Errno::NOSPC,
     Errno::DQUOT,
     Errno::IO,

@@ -74,6 +74,10 @@ impl Lease {
         since_boot() < self.at(TERMINATE_AT)
     }
 
+    pub(super) fn cannot_have_expired(&self) -> bool {
+        since_boot() < self.at(KILL_AT)
+    }
+
     fn at(&self, share: f64) -> Duration {
         self.sent + self.ttl.mul_f64(share)
     }
