@@ -6,13 +6,14 @@ use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use kvorum_protocol::limits::{PARTS, PIECE_BYTES};
-use kvorum_protocol::message::{PlacePart, PutPiece, Request, Response, SealPart};
+use kvorum_protocol::message::{ErrorClass, PlacePart, PutPiece, Request, Response, SealPart};
 use kvorum_protocol::{Actor, ContentHash, Key, Part, PartPlace};
 use kvorum_ring::NodeId;
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::task::JoinSet;
 
 use super::piece::{Route, outcome, same};
+use super::sending::{may_go_elsewhere, pause_after};
 use crate::bucket::Bucket;
 use crate::call::only;
 use crate::error::OperationError;
@@ -26,11 +27,22 @@ pub(super) struct OpenPart {
     place: PartPlace,
     /// The node that placed the part, and so is known to reach its holders.
     forwarder: NodeId,
-    under_way: JoinSet<(u32, u32, Result<ContentHash, OperationError>)>,
+    under_way: JoinSet<(u32, Result<StoredPiece, FailedPiece>)>,
     hashes: BTreeMap<u32, ContentHash>,
+    failed: BTreeMap<u32, Bytes>,
     /// The bytes that were sent, and those that were acknowledged.
     pub(super) length: u32,
     pub(super) stored: u32,
+}
+
+struct StoredPiece {
+    hash: ContentHash,
+    length: u32,
+}
+
+struct FailedPiece {
+    error: OperationError,
+    bytes: Bytes,
 }
 
 impl OpenPart {
@@ -55,6 +67,7 @@ impl OpenPart {
             forwarder,
             under_way,
             hashes,
+            failed: BTreeMap::new(),
             length: 0,
             stored: 0,
         })
@@ -85,24 +98,43 @@ impl OpenPart {
             upload: self.upload,
             place: self.place.clone(),
             piece: number,
-            bytes,
+            bytes: bytes.clone(),
             options: self.route.settings().options,
         };
         self.length += length;
         let (route, forwarder) = (Arc::clone(&self.route), self.forwarder);
         self.under_way.spawn(async move {
             let _permit = permit;
-            (number, length, route.store(piece, forwarder).await)
+            match route.store(piece, forwarder).await {
+                Ok(hash) => (number, Ok(StoredPiece { hash, length })),
+                Err(error) => (number, Err(FailedPiece { error, bytes })),
+            }
         });
     }
 
     /// Waits for a piece in flight. Returns whether there was one.
     pub(super) async fn await_piece(&mut self) -> Result<bool, OperationError> {
         let Some(ended) = self.under_way.join_next().await else { return Ok(false) };
-        let (number, length, hash) = outcome(ended).await;
-        self.hashes.insert(number, hash?);
-        self.stored += length;
-        Ok(true)
+        match outcome(ended).await {
+            (number, Ok(StoredPiece { hash, length })) => {
+                self.hashes.insert(number, hash);
+                self.stored += length;
+                Ok(true)
+            }
+            (number, Err(FailedPiece { error, bytes })) => {
+                self.failed.insert(number, bytes);
+                Err(error)
+            }
+        }
+    }
+
+    /// All pieces in order, if each of them has failed. The bytes of a stored one are gone.
+    async fn into_failed_pieces(mut self) -> Option<Vec<Bytes>> {
+        while self.hashes.is_empty() && !self.under_way.is_empty() {
+            let _ = self.await_piece().await;
+        }
+        let has_only_failed = self.hashes.is_empty() && !self.failed.is_empty();
+        has_only_failed.then(|| self.failed.into_values().collect())
     }
 
     pub(super) async fn seal(mut self) -> Result<Part, OperationError> {
@@ -123,7 +155,8 @@ impl OpenPart {
     }
 }
 
-/// Stores a stream as parts of an open upload. It keeps no copy, so after an error the caller starts over with a new writer.
+/// Stores a stream as parts of an open upload. It keeps no copy, so after an error the caller starts over with a new writer. But a part
+/// that fails from its first piece on is placed again, because one of its holders may have died just before.
 ///
 /// Many writers, even in different processes, can work on one upload. [`PutRequest::finish`](crate::bucket::PutRequest::finish) joins
 /// their parts in any order, and fragment GC removes the unused ones.
@@ -138,6 +171,8 @@ pub struct PartsWriter {
     /// The previous part, which its holders sync while the next one is sent.
     sealing: JoinSet<Result<Part, OperationError>>,
     sealed: Vec<Part>,
+    /// How often a part was placed again since one was sealed.
+    repeats: u32,
 }
 
 impl Bucket {
@@ -152,6 +187,7 @@ impl Bucket {
             share: None,
             sealing: JoinSet::new(),
             sealed: Vec::new(),
+            repeats: 0,
         }
     }
 }
@@ -162,27 +198,52 @@ impl PartsWriter {
     /// # Errors
     /// [`OperationError`].
     pub async fn write(&mut self, mut bytes: &[u8]) -> Result<(), OperationError> {
+        while let Err(error) = self.append(&mut bytes).await {
+            self.place_again(error).await?;
+        }
+        Ok(())
+    }
+
+    /// Leaves in `bytes` what it has not taken.
+    async fn append(&mut self, bytes: &mut &[u8]) -> Result<(), OperationError> {
         while !bytes.is_empty() {
-            let mut part = match self.open.take() {
+            let part = match self.open.take() {
                 Some(part) => part,
                 None => self.place().await?,
             };
+            let part = self.open.insert(part);
             let room = part.room() - self.piece.len();
             let (taken, rest) = bytes.split_at(room.min(bytes.len()));
             self.piece.reserve(room);
             self.piece.extend_from_slice(taken);
-            bytes = rest;
+            *bytes = rest;
             if taken.len() == room {
-                self.flush(&mut part).await?;
+                flush(&mut self.piece, part).await?;
             }
-            match part.room() {
-                0 => {
-                    while part.await_piece().await? {}
-                    self.await_seal().await?;
-                    self.sealing.spawn(part.seal());
-                }
-                _ => self.open = Some(part),
+            if part.room() == 0 {
+                while part.await_piece().await? {}
+                self.await_seal().await?;
+                let full = self.open.take().expect("it was just filled");
+                self.sealing.spawn(full.seal());
+                self.repeats = 0;
             }
+        }
+        Ok(())
+    }
+
+    /// Sends the open part to other holders, if that may help and its bytes are still here. Otherwise it returns the `error`.
+    async fn place_again(&mut self, error: OperationError) -> Result<(), OperationError> {
+        self.repeats += 1;
+        let may_help = self.repeats < limits::PART_ATTEMPTS && may_go_elsewhere(&error);
+        let Some(part) = self.open.take().filter(|_| may_help) else { return Err(error) };
+        let Some(mut pieces) = part.into_failed_pieces().await else { return Err(error) };
+        tracing::debug!(%error, "a part is sent again");
+        pieces.push(std::mem::take(&mut self.piece).freeze());
+        if error.class() == ErrorClass::Unavailable {
+            pause_after(self.repeats).await;
+        }
+        for piece in pieces {
+            self.append(&mut &piece[..]).await?;
         }
         Ok(())
     }
@@ -192,12 +253,21 @@ impl PartsWriter {
     /// # Errors
     /// [`OperationError`].
     pub async fn seal(mut self) -> Result<Vec<Part>, OperationError> {
+        while let Err(error) = self.store_last_pieces().await {
+            self.place_again(error).await?;
+        }
         self.await_seal().await?;
-        if let Some(mut part) = self.open.take() {
-            self.flush(&mut part).await?;
+        if let Some(part) = self.open.take() {
             self.sealed.push(part.seal().await?);
         }
         Ok(self.sealed)
+    }
+
+    async fn store_last_pieces(&mut self) -> Result<(), OperationError> {
+        let Some(part) = &mut self.open else { return Ok(()) };
+        flush(&mut self.piece, part).await?;
+        while part.await_piece().await? {}
+        Ok(())
     }
 
     async fn await_seal(&mut self) -> Result<(), OperationError> {
@@ -221,14 +291,15 @@ impl PartsWriter {
         }
         Ok(part)
     }
+}
 
-    async fn flush(&mut self, part: &mut OpenPart) -> Result<(), OperationError> {
-        if !self.piece.is_empty() {
-            let permit = part.admit().await?;
-            part.send(std::mem::take(&mut self.piece).freeze(), permit);
-            // A caller that hashes its stream could otherwise keep the new task from starting.
-            tokio::task::yield_now().await;
-        }
-        Ok(())
+/// Sends the bytes that have been collected for a part's next piece.
+async fn flush(piece: &mut BytesMut, part: &mut OpenPart) -> Result<(), OperationError> {
+    if !piece.is_empty() {
+        let permit = part.admit().await?;
+        part.send(std::mem::take(piece).freeze(), permit);
+        // A caller that hashes its stream could otherwise keep the new task from starting.
+        tokio::task::yield_now().await;
     }
+    Ok(())
 }

@@ -191,12 +191,12 @@ impl<'a> Sending<'a> {
     }
 }
 
-async fn pause_after(attempt: u32) {
+pub(super) async fn pause_after(attempt: u32) {
     tokio::time::sleep(limits::UPLOAD_PAUSE * 4_u32.pow(attempt - 1)).await;
 }
 
 /// Whether a new placement might succeed.
-fn may_go_elsewhere(error: &OperationError) -> bool {
+pub(super) fn may_go_elsewhere(error: &OperationError) -> bool {
     let is_full = error.refusal() == Some(&RequestError::DiskFull);
     is_full || !matches!(error.class(), ErrorClass::NotFound | ErrorClass::Refused)
 }
