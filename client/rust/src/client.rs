@@ -304,6 +304,11 @@ impl Client {
         tokio::join!(self.shared.nodes.close(), self.shared.bulk.close());
     }
 
+    /// How long an operation may take by default, as [`Config::deadline`] has set it.
+    pub fn deadline(&self) -> Duration {
+        self.shared.deadline
+    }
+
     /// Cluster time, in milliseconds since 1970. It is this machine's time if that is right, or until a node has reported it.
     pub fn time_ms(&self) -> u64 {
         self.shared.clock.now_us() / 1_000

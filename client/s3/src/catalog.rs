@@ -528,8 +528,29 @@ impl Catalog {
             MaxMessageLengthExceeded,
             "A configuration has at most {most} bytes."
         );
-        self.state.update_with(bucket.state_key(), changed).await.map_err(translate)?;
+        if let Err(error) = self.state.update_with(bucket.state_key(), &changed).await {
+            let is_full = error.refusal() == Some(&RequestError::DiskFull);
+            if !is_full || !self.delete_if_emptied(bucket, changed).await.map_err(translate)? {
+                return Err(translate(error));
+            }
+        }
         self.read_after_write(bucket).await.map(drop)
+    }
+
+    /// Deletes a configuration that would be the default after a change, and returns whether it has. Full disks refuse puts but take
+    /// deletes, so a wrong lifecycle rule could otherwise not be stopped.
+    async fn delete_if_emptied(
+        &self,
+        bucket: &S3Bucket,
+        changed: impl Fn(Option<&[u8]>) -> Bytes,
+    ) -> Result<bool, OperationError> {
+        let read = self.state.get(bucket.state_key()).send().await?;
+        let Some(old) = read.values.first() else { return Ok(false) };
+        if changed(Some(&old.value)) != codec::encode(&Stored::default()) {
+            return Ok(false);
+        }
+        self.state.delete(bucket.state_key()).if_revision(read.revision()).send().await?;
+        Ok(true)
     }
 
     /// Stores an encoded configuration unless the bucket has one, and returns the configuration that applies. No bytes mean the default.

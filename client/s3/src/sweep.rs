@@ -1,7 +1,7 @@
 //! Applies the lifecycle rules of all buckets, twice a day. A sweep that fails is repeated every hour.
 //!
-//! Each delete is conditional on the revision that the sweep has read. So a concurrent put wins, and several gateways may sweep at once.
-//! A TTL would not do, because it would destroy objects after their rule was removed.
+//! A key is read again just before each delete, which is conditional on its revision. So a concurrent put wins, and several gateways may
+//! sweep at once. A TTL would not do, because it would destroy objects after their rule was removed.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -130,21 +130,20 @@ impl Sweep<'_> {
     }
 
     async fn expire(&self, KeyVersions { key, versions }: KeyVersions) -> S3Result<()> {
-        let (Some(name), Some(newest)) = (object::name(&key), versions.first()) else {
-            return Ok(());
-        };
-        let rules = self.rules().await?;
-        let keys = &self.bucket.keys;
-        let current = if newest.is_marker { 0 } else { newest.revision() };
-        for (age, version) in versions.iter().enumerate().rev() {
-            let is_due = rules.iter().any(|rule| {
-                selects(rule, name, &version.value)
-                    && self.is_past(self.due_ms(rule, &versions, age))
-            });
-            if !is_due {
+        let Some(name) = object::name(&key) else { return Ok(()) };
+        let (rules, keys) = (self.rules().await?, &self.bucket.keys);
+        for (age, listed) in versions.iter().enumerate().rev() {
+            if !self.is_due(&rules, name, &versions, age) {
                 continue;
             }
-            let revision = version.revision();
+            // The listing may be minutes old, and neither a change of tags nor the removal of an old version changes the revision.
+            let read = keys.versions(key.to_bytes(), None).await.map_err(translate)?;
+            let (latest, revision) = (read.answer.versions, listed.revision());
+            let age = latest.iter().position(|it| it.revision() == revision);
+            if !age.is_some_and(|age| self.is_due(&rules, name, &latest, age)) {
+                continue;
+            }
+            let current = if latest[0].is_marker { 0 } else { latest[0].revision() };
             let result = if revision == current {
                 keys.delete(key.to_bytes()).if_revision(current).send().await
             } else {
@@ -159,6 +158,20 @@ impl Sweep<'_> {
             }
         }
         Ok(())
+    }
+
+    /// Whether it is time to remove the version that has `age` newer ones.
+    fn is_due(
+        &self,
+        rules: &[LifecycleRule],
+        name: &str,
+        versions: &[KeyVersion],
+        age: usize,
+    ) -> bool {
+        rules.iter().any(|rule| {
+            selects(rule, name, &versions[age].value)
+                && self.is_past(self.due_ms(rule, versions, age))
+        })
     }
 
     fn count_expired(&self) {

@@ -45,9 +45,9 @@ pub(crate) fn normalise(bytes: &[u8], root: &Element) -> S3Result<String> {
             root.name
         )));
     }
-    // A template that was not rendered would otherwise give an empty prefix, which selects every object.
-    if document.descendants().any(|node| node.is_pi() && !node.has_siblings()) {
-        return Err(malformed("an element contains only a processing instruction"));
+    // A template that was not rendered would otherwise give a shorter prefix, which selects more objects.
+    if document.root_element().descendants().any(|node| node.is_pi()) {
+        return Err(malformed("an element contains a processing instruction"));
     }
     let mut out = String::with_capacity(text.len());
     write_element(document.root_element(), root, &mut out)?;
@@ -325,7 +325,7 @@ mod tests {
             ("a<![CDATA[&b]]>", "a&b"),
             ("<![CDATA[&amp;<]]]]><![CDATA[>]]>", "&amp;<]]>"),
             ("&#x1F600;&#233;", "😀é"),
-            (" a<!-- b -->c<?d?> ", " ac "),
+            (" a<!-- b -->c ", " ac "),
             ("&amp;lt;&quot;&apos;", "&lt;\"'"),
             ("a&#13;\nb\t", "a\r\nb\t"),
             ("a\u{1}\u{1f}", "a\u{1}\u{1f}"),
@@ -334,7 +334,7 @@ mod tests {
         ] {
             assert_eq!(key(spelling).as_deref(), Some(expected));
         }
-        for refused in ["a&b", "&nbsp;", "a<b/>", "&#xD800;", "\u{1}&#xFDD1;", "a]]>"] {
+        for refused in ["a&b", "&nbsp;", "a<b/>", "a<?b?>", "&#xD800;", "\u{1}&#xFDD1;", "a]]>"] {
             assert_eq!(key(refused), None, "{refused}");
         }
     }
@@ -354,6 +354,7 @@ mod tests {
                 rule("<prefix>logs/</prefix>", "1"),
                 "<Filter> contains <prefix>, but takes only <Prefix>",
             ),
+            (rule("\n <?php echo $filter ?>\n", "1"), "processing instruction"),
             (rule("<Prefix value='logs/'/>", "1"), "<Prefix> has no attribute `value`"),
             (rule("<Prefix>a</Prefix><Prefix/>", "1"), "<Filter> has <Prefix> twice"),
             (rule("<Tag><Value>a</Value></Tag>", "1"), "<Tag> lacks <Key>"),

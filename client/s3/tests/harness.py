@@ -135,12 +135,12 @@ class Site(contextlib.ExitStack):
         node = subprocess.Popen(words, env=os.environ | variables, stdin=subprocess.PIPE, stderr=self.log, text=True)
         return self.enter_context(node)
 
-    def impair_only_node(self, sync_ms=0, clock_s=0):
-        """Restarts the node of a cluster of one, with slow syncs or with its wall clock ahead. Returns its process."""
+    def impair_only_node(self, sync_ms=0, clock_s=0, is_full=False):
+        """Restarts the node of a cluster of one, with slow syncs, a fast clock or a full disk. Returns its process."""
         self.ready["process"].terminate()
         self.ready["process"].wait()
         node = self.start_by_hand("n1")
-        faults = {"sync_us": sync_ms * 1_000, "is_full": False, "clock_ms": clock_s * 1_000}
+        faults = {"sync_us": sync_ms * 1_000, "is_full": is_full, "clock_ms": clock_s * 1_000}
         print(json.dumps(faults), file=node.stdin, flush=True)
         until(lambda: self.run(self.binary, "ls", exits=None).returncode == 0)
         return node

@@ -137,6 +137,24 @@ def test_a_refused_form_stores_nothing(s3, bucket, at):
     assert code(s3.head_object, **at) == "404"
 
 
+@pytest.mark.parametrize(
+    ("query", "fields", "part_header", "expected"),
+    [
+        ("?partNumber=1&uploadId=a", {}, b"", "NotImplemented"),
+        ("", {"x-amz-copy-source": "a/b"}, b"", "NotImplemented"),
+        ("", {}, b"If-None-Match: *\r\n", "NotImplemented"),
+        ("", {}, b"Content-Range: bytes 0-4/9\r\n", "NotImplemented"),
+        ("", {}, b"Content-MD5: AAAAAAAAAAAAAAAAAAAAAA==\r\n", "InvalidArgument"),
+        ("?order=17", {}, b"Content-Length: 5\r\n", 204),
+    ],
+)
+def test_a_form_refuses_what_it_would_ignore(s3, bucket, query, fields, part_header, expected):
+    form = s3.generate_presigned_post(bucket, "key", fields, [fields] if fields else None)
+    body, kind = encode_multipart_formdata(form["fields"] | {"file": ("a", b"hello")})
+    body = body.replace(b'filename="a"\r\n', b'filename="a"\r\n' + part_header)
+    assert end(begin(form["url"] + query, {"content-type": kind}, len(body), "POST"), body) == expected
+
+
 def test_forms_that_have_hardly_begun_take_little_memory(site, bucket):
     gateway = site.gateway()
     url, headers = f"{gateway['endpoint']}/{bucket}", {"content-type": "multipart/form-data; boundary=b"}

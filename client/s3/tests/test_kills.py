@@ -152,6 +152,42 @@ def test_a_call_is_completed_although_its_client_disconnects():
         assert s3.head_object(Bucket="files", Key="empty")["ContentLength"] == 0
 
 
+def test_a_large_put_that_begins_just_after_a_node_has_died_succeeds():
+    with Site() as site:
+        s3, at = client(site.cluster().gateway()["endpoint"], site.key), {"Bucket": "files", "Key": "film"}
+        s3.create_bucket(Bucket="files")
+        s3.put_object(**at, Body=content(2))
+        os.kill(site.nodes["n2"]["pid"], signal.SIGKILL)
+        s3.put_object(**at, Body=content(5))
+        assert s3.get_object(**at)["Body"].read() == content(5)
+
+
+def test_a_multi_delete_ends_after_the_timeout():
+    with Site() as site:
+        s3 = client(site.cluster(1).gateway("--timeout", "2s")["endpoint"], site.key)
+        s3.create_bucket(Bucket="files")
+        rows = "".join(f"{number},x\n" for number in range(1_000))
+        site.kv("import", "-b", "files", stdin=f"key,value\n{rows}".encode())
+        # Each round of deletes succeeds, but all of them together would take many times the timeout.
+        site.impair_only_node(sync_ms=300)
+        until(lambda: code(s3.head_object, Bucket="files", Key="0") is None)
+        done = s3.delete_objects(Bucket="files", Delete={"Objects": [{"Key": str(it)} for it in range(1_000)]})
+        assert done["Errors"][-1].items() >= {"Key": "999", "Code": "SlowDown"}.items()
+        assert site.kv("get", "999", "-b", "files") == b"x"
+
+
+def test_a_lifecycle_rule_can_be_removed_on_a_full_disk():
+    with Site() as site:
+        s3, rule = client(site.cluster(1).gateway()["endpoint"], site.key), {"Prefix": "", "Status": "Enabled"}
+        s3.create_bucket(Bucket="files")
+        rules = {"Rules": [rule | {"Expiration": {"Days": 1}}]}
+        s3.put_bucket_lifecycle_configuration(Bucket="files", LifecycleConfiguration=rules)
+        site.impair_only_node(is_full=True)
+        until(lambda: code(s3.put_object, Bucket="files", Key="a", Body=bytes(MIB // 2)) == "InsufficientStorage")
+        s3.delete_bucket_lifecycle(Bucket="files")
+        assert code(s3.get_bucket_lifecycle_configuration, Bucket="files") == "NoSuchLifecycleConfiguration"
+
+
 def test_a_running_gateway_starts_no_second_catalog_on_new_disks():
     with Site() as site:
         s3 = client(site.cluster(3).gateway()["endpoint"], site.key)

@@ -5,11 +5,12 @@ import contextlib
 import hashlib
 import json
 import random
+import time
 import zlib
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
-from harness import MIB, Site, client, code, metrics, until
+from harness import MIB, Site, client, code, metrics, raw, until
 
 import kvorum
 
@@ -173,6 +174,14 @@ def test_a_new_bucket_of_the_same_name_inherits_nothing(site, s3, bucket, at):
     assert not answers.keys() & {"Uploads", "Status", "Versions"}
 
 
+def test_a_delete_marker_cannot_be_read_or_copied(site, s3, bucket, at):
+    enable_versioning(s3, bucket)
+    marker = s3.delete_object(**at)["VersionId"]
+    answer = raw(site, s3, "GET", f"/{bucket}/{at['Key']}?versionId={marker}")
+    assert (answer.status, "last-modified" in answer.headers) == (405, True)
+    assert code(s3.copy_object, Bucket=bucket, Key="copy", CopySource=at | {"VersionId": marker}) == "InvalidRequest"
+
+
 def test_lifecycle_rules_remove_exactly_what_they_select(s3, gateway, bucket):
     expired_before = metrics(gateway["admin"])["kvorum_s3_expired_total"]
     enable_versioning(s3, bucket)
@@ -201,6 +210,22 @@ def test_lifecycle_rules_remove_exactly_what_they_select(s3, gateway, bucket):
     left = s3.list_object_versions(Bucket=bucket) | s3.list_multipart_uploads(Bucket=bucket)
     names = [[item["Key"] for item in left[kind]] for kind in ("Versions", "DeleteMarkers", "Uploads")]
     assert names == [["kept", "tagged", "trimmed", "trimmed"], ["tagged"], ["kept"]]
+
+
+def test_a_sweep_spares_the_objects_whose_tag_is_removed_after_its_listing(site, s3, bucket):
+    keys = [f"key{number}" for number in range(1000, 1800)]
+    with ThreadPoolExecutor(8) as pool:
+        list(pool.map(lambda key: s3.put_object(Bucket=bucket, Key=key, Tagging="tmp=yes"), [*keys, "last"]))
+    rule = {"Status": "Enabled", "Filter": {"Tag": {"Key": "tmp", "Value": "yes"}}, "Expiration": {"Days": 1}}
+    until(lambda: time.time() > s3.head_object(Bucket=bucket, Key="last")["LastModified"].timestamp() + 3)
+    s3.put_bucket_lifecycle_configuration(Bucket=bucket, LifecycleConfiguration={"Rules": [rule]})
+    while code(s3.head_object, Bucket=bucket, Key=keys[0]) != "404":
+        pass
+    spared = [key for key in keys[-10:] if code(s3.delete_object_tagging, Bucket=bucket, Key=key) != "NoSuchKey"]
+    until(lambda: code(s3.head_object, Bucket=bucket, Key="last") == "404")
+    left = [item["Key"] for item in s3.list_objects_v2(Bucket=bucket, StartAfter=keys[-11]).get("Contents", [])]
+    # On a busy machine, the sweep can catch up with the changes, and one of them can fall between its read and its delete.
+    assert len(set(spared) - set(left)) <= len(spared) // 2
 
 
 def test_odd_keys_stay_text(site, s3, bucket):

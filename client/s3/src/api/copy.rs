@@ -3,7 +3,7 @@
 use kvorum_protocol::message::GetValue;
 use kvorum_protocol::{About, Versioning};
 use s3s::dto::{self, CopySource, ETag, Range};
-use s3s::{S3Result, s3_error};
+use s3s::{S3Error, S3ErrorCode, S3Result, s3_error};
 
 use super::content::Content;
 use super::multipart::{self, Upload};
@@ -43,7 +43,7 @@ async fn open(
     let is_etag = |it: &str| it.is_empty() || ETags::parse(it).is_some();
     require!(call.header(name).is_none_or(is_etag), InvalidArgument, "{name} must be an ETag.");
     for _ in 0..limits::CONFLICTS {
-        let (bucket, version) = read::readable(call, source, true).await?;
+        let (bucket, version) = read::readable(call, source, true).await.map_err(of_source)?;
         if let Some(header) =
             read::check_conditions(call, &read::SOURCE_CONDITIONS, &version.value)?
         {
@@ -172,4 +172,14 @@ pub(super) async fn upload_part_copy(
         copy_part_result: Some(with_checksum!(checksum, result)),
         ..Default::default()
     })
+}
+
+/// The method is allowed for the copy's target, so S3 has another error for a source that is a delete marker.
+fn of_source(error: S3Error) -> S3Error {
+    match error.code() {
+        S3ErrorCode::MethodNotAllowed => {
+            s3_error!(InvalidRequest, "The source of a copy is a delete marker.")
+        }
+        _ => error,
+    }
 }

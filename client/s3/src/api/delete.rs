@@ -5,8 +5,9 @@ use kvorum_client::OperationError;
 use kvorum_client::bucket::DeleteRequest;
 use kvorum_protocol::message::{ArgumentKind, KeyVersion};
 use kvorum_protocol::{Context, RequestError, VersionEdit, Versioning};
-use s3s::S3Result;
 use s3s::dto::{self, DeletedObject, ObjectIdentifier};
+use s3s::{S3Result, s3_error};
+use tokio::time::{Instant, timeout_at};
 
 use super::read;
 use super::write::Condition;
@@ -121,6 +122,20 @@ pub(super) async fn delete_object(
     })
 }
 
+/// Ends a delete at the deadline, and does not begin it afterwards.
+async fn before(
+    deadline: Instant,
+    delete: impl Future<Output = S3Result<DeletedObject>>,
+) -> S3Result<DeletedObject> {
+    let too_late = || {
+        s3_error!(SlowDown, "The call has taken longer than --timeout. Delete this object again.")
+    };
+    if Instant::now() >= deadline {
+        return Err(too_late());
+    }
+    timeout_at(deadline, delete).await.unwrap_or_else(|_| Err(too_late()))
+}
+
 pub(super) async fn delete_objects(
     call: Call,
     input: dto::DeleteObjectsInput,
@@ -128,6 +143,8 @@ pub(super) async fn delete_objects(
     let call = &call;
     let bucket = &input.bucket;
     let dto::Delete { objects, quiet } = input.delete;
+    // The client gives up after some time, repeats the call elsewhere, and may then put new objects. No delete must come after those.
+    let deadline = Instant::now() + call.gateway.catalog.client.deadline();
     call.bucket(bucket, Need::See).await?;
     require!((1..=limits::PAGE).contains(&objects.len()), MalformedXML, "Name 1 to 1,000 objects.");
     let deletes = stream::iter(objects).map(|mut wanted| async move {
@@ -137,7 +154,7 @@ pub(super) async fn delete_objects(
             None => None,
         };
         let condition = Condition { matching, not_matching: None };
-        let result = delete(call, bucket, &wanted, &condition).await;
+        let result = before(deadline, delete(call, bucket, &wanted, &condition)).await;
         (result, wanted)
     });
     let mut results = deletes.buffered(limits::DELETES_AT_ONCE);

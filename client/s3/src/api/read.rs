@@ -86,7 +86,11 @@ fn existing(call: &Call, found: Option<KeyVersion>, id: Option<&str>) -> S3Resul
     if let Some(marker) = found.as_ref().filter(|it| it.is_marker) {
         call.tracked.set_header("x-amz-delete-marker", true);
         call.tracked.set_header("x-amz-version-id", object::version_id(marker));
-        require!(id.is_none(), MethodNotAllowed, "The version is a delete marker.");
+        if id.is_some() {
+            let modified = object::modified(&marker.value);
+            call.tracked.set_header("last-modified", object::http_date(&modified));
+            return Err(s3_error!(MethodNotAllowed, "The version is a delete marker."));
+        }
     }
     found.filter(|it| !it.is_marker).ok_or_else(|| match id {
         Some(_) => s3_error!(NoSuchVersion, "The specified version does not exist."),

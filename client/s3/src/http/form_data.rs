@@ -1,11 +1,13 @@
 //! Parses `multipart/form-data` (RFC 7578). A part whose head is not understood completely is refused, because it may have lost its end.
 
 use bytes::Bytes;
-use hyper::header::{CONTENT_DISPOSITION, HeaderName};
+use hyper::HeaderMap;
+use hyper::header::{CONTENT_DISPOSITION, HeaderName, HeaderValue};
 use memchr::memmem::find;
 use percent_encoding::percent_decode_str;
 use s3s::{S3Error, S3Result, s3_error};
 
+use super::screen::check_form_headers;
 use crate::error::require;
 use crate::limits;
 
@@ -91,6 +93,9 @@ fn disposition_of(part: &[u8]) -> S3Result<Parameters> {
                 NotImplemented,
                 "Send the parts of a form without a Content-Transfer-Encoding."
             );
+        } else {
+            let value = HeaderValue::try_from(value.trim()).map_err(|_| malformed_head())?;
+            check_form_headers(&HeaderMap::from_iter([(name, value)]))?;
         }
     }
     match dispositions[..] {

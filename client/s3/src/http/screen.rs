@@ -445,11 +445,14 @@ fn is_parameter_of_application(call: &str, name: &str, value: &str) -> bool {
         call,
         "PutObject" | "CreateMultipartUpload" | "UploadPart" | "CompleteMultipartUpload"
     );
-    let name = name.to_ascii_lowercase();
     // A mistake in building the URL may leave a `?` or `amp;` before a name.
     let is_plain = name.bytes().all(|it| it.is_ascii_alphanumeric() || b"-_.".contains(&it));
-    let resembles_known = WRITE_PARAMETERS.iter().any(|start| name.starts_with(start));
-    is_upload && is_plain && !resembles_known && !value.is_empty()
+    is_upload && is_plain && !resembles_write_parameter(name) && !value.is_empty()
+}
+
+fn resembles_write_parameter(name: &str) -> bool {
+    let name = name.to_ascii_lowercase();
+    WRITE_PARAMETERS.iter().any(|start| name.starts_with(start))
 }
 
 /// Refuses another call that has lost a parameter. Without its source a copy is an empty put, and without its id an abort is a delete.
@@ -547,8 +550,9 @@ fn check_conditions_and_ranges(call: &str, is_write: bool, headers: &HeaderMap) 
     Ok(())
 }
 
-/// A form's settings are its fields. A header that asks for a condition or a feature would be ignored.
+/// A form's settings are its fields. A header of the request or of a part that asks for a condition or a feature would be ignored.
 pub(super) fn check_form_headers(headers: &HeaderMap) -> S3Result<()> {
+    check_is_no_copy(headers)?;
     check_conditions_and_ranges("PostObject", false, headers)?;
     if let Some(name) = headers.keys().find(|name| names_checksum(name.as_str())) {
         return Err(s3_error!(InvalidArgument, "Send {name} as a field of the form."));
@@ -559,7 +563,7 @@ pub(super) fn check_form_headers(headers: &HeaderMap) -> S3Result<()> {
 /// `s3s` ignores a form's query, also one that names another call or a condition.
 pub(super) fn check_form_query(uri: &Uri) -> S3Result<()> {
     for name in query(uri)?.keys() {
-        let is_ignored = name == "delete" || name.to_ascii_lowercase().starts_with("if-");
+        let is_ignored = name == "delete" || resembles_write_parameter(name);
         require!(
             !is_ignored,
             NotImplemented,
@@ -569,7 +573,15 @@ pub(super) fn check_form_query(uri: &Uri) -> S3Result<()> {
     Ok(())
 }
 
+/// The form's file would be stored in place of the source.
+fn check_is_no_copy(headers: &HeaderMap) -> S3Result<()> {
+    let is_copy = headers.keys().any(|name| name.as_str().starts_with("x-amz-copy-source"));
+    require!(!is_copy, NotImplemented, "A form cannot copy an object. Use CopyObject.");
+    Ok(())
+}
+
 pub(super) fn check_form_fields(fields: &HeaderMap) -> S3Result<()> {
+    check_is_no_copy(fields)?;
     check_conditions_and_ranges("PostObject", true, fields)?;
     require!(
         header(fields, "x-amz-content-sha256").is_none_or(|it| it == "UNSIGNED-PAYLOAD"),
