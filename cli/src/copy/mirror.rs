@@ -3,7 +3,7 @@
 //! This module starts the mirror and decides when it stops. [`catalog`] copies the buckets, and each [`bucket`] has a task for its keys.
 
 use std::cell::{Cell, RefCell};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -73,7 +73,7 @@ pub(crate) struct MirrorArguments {
     /// Exit once the target has everything that was written before the start
     #[arg(long)]
     once: bool,
-    /// Allow a target that has other data, and a source that may have lost data
+    /// Allow a target that has other data, and a source that may have lost data before this start
     #[arg(long)]
     overwrite: bool,
     /// Serve /metrics at this address, over plain HTTP
@@ -143,6 +143,7 @@ async fn run_until_stopped(
         stop,
         tasks: Default::default(),
         configurations: Default::default(),
+        accepted: Default::default(),
         awaits_target: Cell::new(options.overwrite),
         absent_at_start: Cell::new(0),
     };
@@ -249,6 +250,8 @@ struct Mirror<'a> {
     tasks: RefCell<BTreeMap<BucketName, Task>>,
     /// They outlast the tasks, which start again when a setting changes.
     configurations: RefCell<BTreeMap<BucketName, Arc<TargetConfiguration>>>,
+    /// The buckets whose source `--overwrite` has accepted as it was. A later loss stops their copy, as it does without that option.
+    accepted: RefCell<BTreeSet<BucketName>>,
     /// The target may have writes that a scan misses, until all its nodes have been seen in sync. With `--overwrite` these are its own.
     /// A node that was away may also have the first attempt of a write that the mirror has repeated elsewhere, and replaced since.
     awaits_target: Cell<bool>,

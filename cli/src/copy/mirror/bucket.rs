@@ -541,9 +541,6 @@ impl BucketMirror {
     }
 
     async fn may_have_lost_writes(&self, read_at: Instant) -> Outcome<bool> {
-        if self.overwrite {
-            return Ok(false);
-        }
         match self.guard.may_have_lost_writes(&self.nodes.source_disks_quickly(read_at).await) {
             Ok(may_have) => Ok(may_have),
             Err(_) => self.guard.may_have_lost_writes(&self.nodes.source_disks(read_at).await),

@@ -178,6 +178,9 @@ impl Mirror<'_> {
         match self.copy_bucket(source, pinned, found, disks).await? {
             BucketCopy::Equal(target, configuration) => {
                 self.start_bucket(source, pinned, target.clone(), None)?;
+                if self.must_accept(&source.name) {
+                    self.accept_source(&source.name, disks)?;
+                }
                 self.finish_configuration(&target, configuration).await?;
             }
             BucketCopy::OtherSettings(target) => {
@@ -365,8 +368,20 @@ impl Mirror<'_> {
         LossGuard::open(self.state.catalog_disks(bucket), copies)
     }
 
+    fn must_accept(&self, bucket: &BucketName) -> bool {
+        self.options.overwrite && !self.accepted.borrow().contains(bucket)
+    }
+
+    /// Takes the source as complete with these disks, before the bucket's new task first runs.
+    fn accept_source(&self, bucket: &BucketName, disks: &Disks) -> Outcome<()> {
+        self.settings_guard(bucket)?.accept(disks)?;
+        self.tasks.borrow()[bucket].bucket.guard.accept(disks)?;
+        self.accepted.borrow_mut().insert(bucket.detached());
+        Ok(())
+    }
+
     async fn may_have_lost_settings(&self, source: &Bucket) -> Outcome<bool> {
-        if self.options.overwrite {
+        if self.must_accept(&source.name) {
             return Ok(false);
         }
         let disks = self.nodes.source_disks(Instant::now()).await;

@@ -147,12 +147,8 @@ impl BucketMirror {
         }
         while deletes.next().await.is_some() {}
         self.status.end_scan(bucket);
-        if self.overwrite {
-            self.guard.accept(&disks)?;
-        } else {
-            let has_kept_keys = self.status.keeps_keys(bucket) || !self.marks().scanned.is_empty();
-            self.guard.end_comparison(&disks, has_kept_keys)?;
-        }
+        let has_kept_keys = self.status.keeps_keys(bucket) || !self.marks().scanned.is_empty();
+        self.guard.end_comparison(&disks, has_kept_keys)?;
         if follows_loss {
             let has_unfinished_keys = !self.marks().scanned.is_empty();
             self.target_guard.end_comparison(&target_disks, has_unfinished_keys)?;
