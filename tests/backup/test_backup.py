@@ -15,10 +15,12 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
+import zstandard
 from harness import KV, MIB, client, code, until
 from support import SEED, Cluster, Writers, change, contents, fill
 
 import kvorum
+from kvorum.blake3 import hash16
 
 
 def test_every_kind_of_value_restores_through_our_s3_gateway(cluster):
@@ -764,6 +766,27 @@ def test_a_restore_does_not_delete_its_own_repository(cluster):
     site.kv("backup", "verify", "s3://backups/kv")
 
 
+def test_a_restore_that_keeps_names_the_configuration_that_it_leaves_out(cluster):
+    site = cluster(1)
+    site.s3().create_bucket(Bucket="site", CreateBucketConfiguration={"Tags": [{"Key": "team", "Value": "web"}]})
+    site.kv("backup", "create", "repo")
+    site.kv("bucket", "delete", "site")
+    site.kv("bucket", "create", "site", "--rule", "consensus")
+    assert b"does not get the backup's S3" in site.run(KV, "restore", "repo", "--existing", "keep").stderr
+
+
+def test_a_restore_that_keeps_does_not_undo_a_rollback(cluster):
+    site = cluster(1)
+    site.kv("bucket", "create", "docs", "--rule", "consensus", "--versioning", "enabled")
+    site.kv("put", "config", "good", "-b", "docs")
+    site.kv("export", "good.jsonl")
+    site.kv("put", "config", "bad", "-b", "docs")
+    site.kv("backup", "create", "repo")
+    site.kv("import", "good.jsonl", "--existing", "replace")
+    site.kv("restore", "repo", "--existing", "keep")
+    assert site.history("config", "docs") == [b"good", b"bad", b"good"]
+
+
 def test_a_restore_that_keeps_adds_newer_versions_and_leaves_the_revision_of_an_original(cluster):
     site = cluster(1)
     site.kv("bucket", "create", "docs", "--rule", "consensus", "--versioning", "enabled")
@@ -987,6 +1010,14 @@ def test_the_advice_on_damaged_backups_works(cluster):
     assert b"Intact: 1." in site.run(KV, "backup", "verify", "repo", exits=7).stderr
 
 
+def test_a_foreign_file_with_a_high_number_is_named(cluster):
+    site = cluster(1)
+    site.kv("backup", "create", "repo")
+    (site.dir / "repo/completed/20261231").touch()
+    for command in "ls", "create":
+        assert b"completed/20261231" in site.run(KV, "backup", command, "repo", exits=7).stderr
+
+
 def test_a_damaged_backup_that_stays_keeps_the_parts_that_it_has_reused(cluster):
     site = cluster(1)
     site.put_losable("film")
@@ -1207,11 +1238,16 @@ def test_a_restore_replaces_no_null_version_and_publishes_no_copy(cluster):
     assert len(s3.get_object_acl(Bucket="before", Key="thesis")["Grants"]) == 1
 
 
-def test_an_export_without_keys_keeps_the_older_file(cluster):
+@pytest.mark.parametrize(
+    ("value", "new_keys"), [("only copy", []), ("only copy" * 1_000, ["health"])], ids=["none", "few"]
+)
+def test_an_export_of_hardly_any_keys_keeps_the_older_file(cluster, value, new_keys):
     site = cluster(1)
-    site.kv("put", "key", "only copy")
+    site.kv("put", "key", value)
     site.kv("export", "all.jsonl")
     site.kv("delete", "key")
+    for key in new_keys:
+        site.kv("put", key, "ok")
     for _ in range(2):
         site.kv("export", "all.jsonl")
     [older] = site.dir.glob("all.jsonl.*")
@@ -1574,6 +1610,35 @@ def test_a_backup_of_2c35ca4_is_restored_although_it_has_missed_that_versioning_
     shutil.copytree(Path(__file__).parent / "releases/2c35ca4-missed-versioning", site.dir / "repo")
     site.kv("restore", "repo", "--bucket", "docs")
     assert site.history("plan", "docs") == [b"one", b"two"]
+
+
+@pytest.mark.parametrize(("deleted", "kept"), [([], [2]), (["b"], [1, 2])])
+def test_a_prune_keeps_a_backup_from_before_the_upgrade_if_keys_are_missing(cluster, deleted, kept):
+    site = cluster(1)
+    site.load("default", ["a", "b", "c"])
+    site.kv("backup", "create", "repo")
+    file = site.dir / "repo/manifests/1"
+    old_frame, checksum_header = file.read_bytes()[:-24], file.read_bytes()[-24:-16]
+    manifest = json.loads(zstandard.decompress(old_frame))
+    del manifest["disks"]
+    frame = zstandard.compress(json.dumps(manifest).encode())
+    file.write_bytes(frame + checksum_header + hash16(frame))
+    for key in deleted:
+        site.kv("delete", key)
+    site.kv("backup", "create", "repo", "--full")
+    assert site.doc("backup", "prune", "repo", "--keep-full", 1)["kept"] == kept
+
+
+def test_a_restore_that_keeps_brings_back_a_deleted_null_version(cluster):
+    site = cluster(1)
+    site.kv("bucket", "create", "docs", "--rule", "consensus")
+    site.kv("put", "report", "precious", "-b", "docs")
+    for versioning in "enabled", "suspended":
+        site.kv("bucket", "set", "docs", "--versioning", versioning)
+    site.kv("backup", "create", "repo")
+    site.kv("delete", "report", "-b", "docs")
+    site.kv("restore", "repo", "--existing", "keep")
+    assert site.kv("get", "report", "-b", "docs") == b"precious"
 
 
 def test_an_export_does_not_read_a_later_bucket_of_the_same_name(cluster):

@@ -25,6 +25,34 @@ def test_two_new_disks_do_not_deny_an_object(cluster):
     assert code(s3.get_object, **at) == code(s3.delete_object, **at) == "ServiceUnavailable"
 
 
+def test_the_advice_to_restore_lost_keys_names_the_cluster(cluster):
+    site = cluster(3)
+    site.kv("bucket", "create", "single", "--n", 1)
+    site.eventually("status")
+    site.load("default", range(100))
+    site.load("single", range(100))
+    site.kv("backup", "create", "my repo")
+    site.replace_disks(["n1"])
+    until(lambda: all(site.is_ready(node) for node in site.nodes))
+    endpoint = site.ready["endpoints"][0]
+    warning = site.run(KV, "backup", "create", "my repo", "--endpoint", endpoint).stderr.decode()
+    assert f"my repo' --backup 1 --existing keep --endpoint {endpoint}" in " ".join(warning.split())
+
+
+def test_a_mirror_that_overwrites_does_not_copy_a_later_loss(cluster):
+    source, target = cluster(3), cluster(1)
+    source.kv("bucket", "create", "single", "--n", 1)
+    source.eventually("status")
+    source.load("single", range(60))
+    mirror = source.spawn(KV, "mirror", *target.as_target(), "--overwrite")
+    until(lambda: target.values() == source.values())
+    source.replace_disks(["n1"])
+    source.eventually("status")
+    mirror.terminate()
+    assert mirror.wait() in (6, 7)
+    assert len(source.values()) < len(target.values()) == 60
+
+
 def test_a_mirror_that_is_stopped_copies_again_what_its_target_has_lost(cluster):
     source, target = cluster(1), cluster(3)
     source.load("default", [f"old{number}" for number in range(30)])

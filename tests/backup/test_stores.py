@@ -457,6 +457,34 @@ def test_an_error_page_is_quoted_without_an_escaped_session_token(site, store):
     assert b"piece" not in failed.stderr
 
 
+def test_an_error_page_keeps_the_words_that_the_authorization_header_has_too(site, store):
+    store.proxy_answers = [(403, b"<Error><Code>SignatureDoesNotMatch</Code></Error>")]
+    assert b"SignatureDoesNotMatch" in site.run(KV, "backup", "ls", "s3://backups/kv", exits=5).stderr
+
+
+def test_a_store_that_ignores_conditions_keeps_the_manifest_of_a_faster_run(site, store):
+    site.kv("backup", "create", "s3://backups/kv")
+    theirs, store.files = store.files, {}
+
+    def finish_other_run(method, path):
+        if method == "PUT" and "/data-" in path:
+            store.files |= theirs
+
+    store.fault = finish_other_run
+    assert b"ignores If-None-Match" in site.run(KV, "backup", "create", "s3://backups/kv", exits=3).stderr
+    assert store.files.items() >= theirs.items()
+
+
+def test_a_restore_deletes_nothing_while_it_cannot_look_for_its_repository_in_the_target(site, store, cluster):
+    site.kv("backup", "create", "s3://backups/kv")
+    target = cluster(3)
+    target.environment |= {name: it for name, it in site.environment.items() if name.startswith("AWS_")}
+    target.kv("bucket", "create", "backups", "-r", 3)
+    target.kill(["n3"])
+    words = "restore", "s3://backups/kv", "--existing", "replace", "--delete", "--timeout", "1s"
+    assert b"whether the repository is stored in this cluster" in target.run(KV, *words, exits=3).stderr
+
+
 def test_a_store_may_throttle_the_first_requests(site, store):
     store.proxy_answers = [(429, b"")] * 12
     site.kv("backup", "create", "s3://backups/kv")
@@ -597,6 +625,8 @@ def test_a_few_wrong_answers_for_a_listed_file_are_no_damage(site, store, answer
         ("AWS_PROXY_URL", "htp://127.0.0.1:1"),
         ("AWS_SERVER_SIDE_ENCRYPTION", "sse:kms"),
         ("AWS_HTTP2_MAX_FRAME_SIZE", "1"),
+        ("AWS_TIMEOUT", "600"),
+        ("AWS_CHECKSUM_ALGORITHM", "crc32"),
     ],
 )
 def test_a_mistyped_setting_is_named(site, store, name, value):

@@ -53,6 +53,12 @@ pub(crate) fn key_arguments(key: &Key, bucket: &BucketName) -> String {
     if bucket.as_str() != DEFAULT_BUCKET {
         words.push(format!("--bucket {bucket}"));
     }
+    for_this_cluster(&words.join(" "))
+}
+
+/// Completes a printed command with the options by which this one has chosen its cluster.
+pub(crate) fn for_this_cluster(command: &str) -> String {
+    let mut words = vec![command.to_owned()];
     words.extend(cluster_options(std::env::args_os().skip(1)));
     words.join(" ")
 }

@@ -126,7 +126,7 @@ async fn attempt(
     let began_ms = client.time_ms();
     match last_readable.as_ref().filter(|_| !options.no_reuse) {
         Some(previous) => check_source(client, &buckets, previous, output).await?,
-        None => repository.check_can_commit().await?,
+        None => repository.check_can_commit(output).await?,
     }
     let disks = read_disks(client, options, output).await;
     if options.buckets.is_empty() && has_token && !output.is_json() {
@@ -196,7 +196,7 @@ fn warn_if_uncompared(number: u64, output: Output) -> bool {
 }
 
 async fn warn_of_same_cluster(client: &Client, location: &Location, number: u64, output: Output) {
-    if let Some((bucket, _)) = location.find_in(client, &format!("manifests/{number}")).await {
+    if let Ok(Some((bucket, _))) = location.find_in(client, &format!("manifests/{number}")).await {
         output.warn(&format!("the repository is in bucket {bucket} of the same cluster, and would be lost with it. Use another store."));
     }
 }
@@ -336,12 +336,14 @@ async fn unless_overtaken<T>(
     result: Outcome<T>,
 ) -> Outcome<T> {
     if result.is_err() && repository.has_manifest(number).await == Ok(true) {
-        return Err(Failure::unavailable(format!(
-            "another run has created backup {number} meanwhile"
-        ))
-        .advise("Run this again if you need a newer backup."));
+        return Err(overtaken(number));
     }
     result
+}
+
+fn overtaken(number: u64) -> Failure {
+    Failure::unavailable(format!("another run has created backup {number} meanwhile"))
+        .advise("Run this again if you need a newer backup.")
 }
 
 /// Refuses another cluster of the same name, and a token that hides buckets. Their backup would become the default for a restore.
@@ -382,6 +384,10 @@ async fn commit(repository: &Repository, manifest: &Manifest, output: Output) ->
     let number = manifest.number;
     let content = Bytes::from(serde_json::to_vec(manifest).expect("its keys are text"));
     let file = format!("manifests/{number}");
+    // A store that ignores the put's condition would replace the other run's manifest.
+    if repository.has_manifest(number).await == Ok(true) {
+        return Err(overtaken(number));
+    }
     match repository.create(&file, content.clone()).await {
         // The file is this run's own, but could not be synced.
         Err(failure) if repository.read(&file).await == Ok(content) => return Err(failure),

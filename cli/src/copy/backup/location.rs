@@ -6,9 +6,10 @@ use std::sync::Arc;
 
 use clap::Args;
 use kvorum_client::Client;
-use kvorum_protocol::BucketName;
+use kvorum_protocol::{BucketName, ErrorClass};
 use object_store::local::LocalFileSystem;
 
+use crate::connect::explain;
 use crate::copy::backup::repository::Repository;
 use crate::copy::backup::s3;
 use crate::copy::directory;
@@ -37,17 +38,30 @@ impl Location {
         &self,
         client: &Client,
         file: &str,
-    ) -> Option<(BucketName, String)> {
-        let (_, rest) = self.url()?;
+    ) -> Outcome<Option<(BucketName, String)>> {
+        let Some((_, rest)) = self.url() else { return Ok(None) };
         let (bucket, path) = bucket_and_path(rest);
         let key = match path.trim_matches('/') {
             "" => file.to_owned(),
             path => format!("{path}/{file}"),
         };
-        let bucket: BucketName = bucket.parse().ok()?;
-        let found =
-            client.bucket_named(bucket.clone()).get(key.clone()).any_size().send().await.ok()?;
-        (!found.values.is_empty()).then_some((bucket, key))
+        let Ok(bucket) = bucket.parse::<BucketName>() else { return Ok(None) };
+        match client.bucket_named(bucket.clone()).get(key.clone()).any_size().send().await {
+            Ok(found) => Ok((!found.values.is_empty()).then_some((bucket, key))),
+            // The cluster has no such bucket, or the token has no rights to it.
+            Err(error)
+                if matches!(
+                    error.class(),
+                    ErrorClass::NotFound | ErrorClass::Refused | ErrorClass::Usage
+                ) =>
+            {
+                Ok(None)
+            }
+            Err(error) => {
+                let doing = "check whether the repository is stored in this cluster";
+                Err(explain::read(doing, &error, &client.topology()))
+            }
+        }
     }
 
     /// Opens the repository for a new backup, and creates its directory if necessary.

@@ -18,6 +18,7 @@ use crate::copy::scan::{
 };
 use crate::copy::write::target::drop_expired;
 use crate::copy::{GUARDED_DELETES, is_same_cluster};
+use crate::terminal::encoding::{for_this_cluster, quoted};
 use crate::terminal::exit_code::ExitCode;
 use crate::terminal::failure::{Failure, Outcome};
 use crate::terminal::output::{Output, units};
@@ -114,6 +115,10 @@ impl LossCheck<'_> {
                  kv backup prune keeps that backup until you give --accept-loss."
             ));
         }
+        let is_first_with_disks = previous.disks.is_empty() && !disks.of_owners().is_empty();
+        if is_first_with_disks && self.lacks_keys_of(previous).await? {
+            return Ok(true);
+        }
         Ok(may_be_lost || is_unknown || may_be_emptied)
     }
 
@@ -122,13 +127,37 @@ impl LossCheck<'_> {
         if previous.counts.keys == 0 {
             return false;
         }
-        let (number, repository) = (previous.number, &self.chain.repository.name);
+        let (number, restore) = (previous.number, self.restore_command(previous.number));
         self.output.warn(&format!(
             "backup {number} is of an earlier cluster, so kv backup prune keeps it until you give --accept-loss. Unless you have restored it, \
-             it may have the only copy of some values. kv restore {repository} --backup {number} --existing keep adds the missing keys, \
+             it may have the only copy of some values. {restore} adds the missing keys, \
              and --existing replace also overwrites the others."
         ));
         true
+    }
+
+    fn restore_command(&self, number: u64) -> String {
+        let repository = quoted(&*self.chain.repository.name);
+        for_this_cluster(&format!("kv restore {repository} --backup {number} --existing keep"))
+    }
+
+    /// For a `previous` backup that has recorded no disks: whether the cluster lacks any of its keys. They may be deleted or lost.
+    async fn lacks_keys_of(&self, previous: &Manifest) -> Outcome<bool> {
+        let lacks_keys = if self.chain.manifests.is_empty() {
+            previous.counts.keys > 0
+        } else {
+            let PreviousValues { lasting, surviving, corrupt, .. } =
+                self.count_values(previous).await?;
+            surviving + corrupt < lasting
+        };
+        if lacks_keys {
+            let number = previous.number;
+            self.output.warn(&format!(
+                "backup {number} was made before the upgrade, so it cannot tell whether keys were deleted or lost with a disk since. \
+                 kv backup prune keeps it until you give --accept-loss."
+            ));
+        }
+        Ok(lacks_keys)
     }
 
     /// After damage, only the number of the `previous` keys is known. Fails if most are gone, and returns whether they may be.
@@ -196,7 +225,10 @@ impl LossCheck<'_> {
                 .advise("If they were deleted on purpose, continue with --full --no-reuse."));
         }
         if may_be_lost && missing > 0 {
-            self.output.warn(&format!("{what}. If they were not deleted, run kv restore {} --backup {number} --existing keep.", self.chain.repository.name));
+            self.output.warn(&format!(
+                "{what}. If they were not deleted, run {}.",
+                self.restore_command(number)
+            ));
         }
         Ok(())
     }

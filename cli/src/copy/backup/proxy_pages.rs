@@ -155,7 +155,10 @@ async fn with_quotable_body(
 ) -> Result<HttpResponse, HttpError> {
     let (parts, body) = response.into_parts();
     let mut text = String::from_utf8_lossy(&body.bytes().await?).into_owned();
-    for secret in secrets.iter().flatten().filter_map(|it| it.to_str().ok()) {
+    for header in secrets.iter().flatten().filter_map(|it| it.to_str().ok()) {
+        // The rest of a signed request's header has words that errors use too, such as `Signature` and the region.
+        let signature = header.strip_prefix("AWS4-").and_then(|it| it.rsplit_once("Signature="));
+        let secret = signature.map_or(header, |(_, signature)| signature);
         // A page may escape a secret's punctuation in any way, so each run of letters and digits is masked by itself.
         let runs = secret.split(|it: char| !it.is_ascii_alphanumeric());
         // Masking a shorter text, such as the keys of local stores, could garble the error's code.

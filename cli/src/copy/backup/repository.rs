@@ -50,6 +50,9 @@ const CHECKSUM_HEADER: [u8; 8] = [0x50, 0x2a, 0x4d, 0x18, 16, 0, 0, 0];
 /// No file is larger when it is decompressed.
 const FILE_BYTES: usize = 1 << 30;
 
+/// The longest gap in the numbers of backups. Commands try each missing number, so a foreign file named by a date would stall them.
+const MOST_MISSING_BACKUPS: u64 = 100_000;
+
 /// How long a request to an S3 store is repeated after its first failure. This outlasts a restart of the store.
 const REPEATS_FOR: Duration = Duration::from_secs(360);
 
@@ -259,8 +262,8 @@ impl Repository {
         }
     }
 
-    /// Fails if an S3 store refuses the conditional put with which a backup ends.
-    pub(super) async fn check_can_commit(&self) -> Outcome<()> {
+    /// Fails if an S3 store refuses the conditional put with which a backup ends. Warns if it ignores the condition.
+    pub(super) async fn check_can_commit(&self, output: Output) -> Outcome<()> {
         if self.directory.is_some() {
             return Ok(());
         }
@@ -271,6 +274,9 @@ impl Repository {
             // An ordinary put waits for the end of an outage.
             self.mark_completed(0).await?;
             created = create().await;
+        }
+        if matches!(created, Ok(Ok(()))) && matches!(create().await, Ok(Ok(()))) {
+            output.warn("the store ignores If-None-Match, so never run two backups to this repository at once.");
         }
         let failure = match created {
             Ok(Ok(()) | Err(Error::AlreadyExists { .. })) => return Ok(()),
@@ -567,9 +573,34 @@ impl Repository {
 
     /// The highest number that names a file in this folder, or 0.
     async fn highest(&self, folder: &str) -> Outcome<u64> {
+        Ok(self.numbers_in(folder).await?.last().copied().unwrap_or(0))
+    }
+
+    async fn numbers_in(&self, folder: &str) -> Outcome<BTreeSet<u64>> {
         let files = self.list(folder).await?;
         let numbers = files.keys().filter_map(|it| it.split_once('/')?.1.parse::<u32>().ok());
-        Ok(numbers.max().map_or(0, u64::from))
+        Ok(numbers.map(u64::from).collect())
+    }
+
+    /// The number of the newest backup that has a manifest or a mark of its completion, and at least `pruned`.
+    async fn newest_listed(&self, pruned: u64) -> Outcome<u64> {
+        let mut files = BTreeMap::new();
+        for folder in ["completed", "manifests"] {
+            files.extend(self.numbers_in(folder).await?.into_iter().map(|number| (number, folder)));
+        }
+        let mut newest = pruned;
+        for (&number, folder) in files.range(pruned..) {
+            if number - newest > MOST_MISSING_BACKUPS {
+                let (name, missing) = (&self.name, number - newest - 1);
+                let message = format!(
+                    "{name} has the file {folder}/{number}, but none of the {missing} backups before it"
+                );
+                return Err(Failure::new(ExitCode::Damaged, message)
+                    .advise("If another program has put it there, move it away. If the repository is a copy, copy its folder pruned too."));
+            }
+            newest = number;
+        }
+        Ok(newest)
     }
 
     /// The files below all numbered folders. Other folders, such as `lost+found`, may be unreadable.
@@ -608,9 +639,8 @@ impl Repository {
     /// The numbers of the backups that are not pruned, including those whose manifests are missing.
     pub(super) async fn numbers(&self) -> Outcome<Vec<u64>> {
         let pruned = self.highest("pruned").await?;
-        let mut newest = self.highest("completed").await?.max(self.highest("manifests").await?);
+        let mut newest = self.newest_listed(pruned).await?;
         // The library takes the first page of a listing in the old form for the whole.
-        newest = newest.max(pruned);
         while self.directory.is_none() && self.has_manifest(newest + 1).await? {
             newest += 1;
         }

@@ -313,7 +313,7 @@ impl Restore<'_> {
             return Ok(());
         }
         let manifest = format!("manifests/{backup}");
-        let Some((bucket, key)) = self.options.location.find_in(&self.client, &manifest).await
+        let Some((bucket, key)) = self.options.location.find_in(&self.client, &manifest).await?
         else {
             return Ok(());
         };
@@ -508,10 +508,16 @@ impl Restore<'_> {
     }
 
     fn warn_of_kept_configuration(&self, saved: &SavedBucket, bucket: &Bucket, found: &Bytes) {
+        let name = &bucket.name;
+        let has_saved_one = saved.s3_configuration.as_ref().is_some_and(|it| !it.is_empty());
+        if found.is_empty() && has_saved_one && self.options.into.is_none() {
+            self.output.warn(&format!(
+                "bucket {name} does not get the backup's S3 configuration, and has no ACL, CORS rules, lifecycle rules or tags. Set them again, or restore with --existing replace and without --prefix."
+            ));
+        }
         if found.is_empty() || saved.s3_configuration.as_ref() == Some(found) {
             return;
         }
-        let name = &bucket.name;
         self.output.warn(&format!(
             "bucket {name} keeps its S3 configuration, which is not the backup's. Check that no lifecycle rule expires the restored objects."
         ));

@@ -159,8 +159,9 @@ pub(super) fn authority_advice() -> String {
 /// The library adds a timeout to the current time, and panics if the sum overflows. It reports other wrong values itself.
 fn check_timeouts() -> Outcome<()> {
     for name in env::vars_os().filter_map(|(name, _)| name.into_string().ok()) {
-        let is_time = name.ends_with("_TIMEOUT") || name.ends_with("_INTERVAL");
-        if name.starts_with("AWS_") && is_time && variable(&name).is_some_and(|it| is_endless(&it))
+        if name.starts_with("AWS_")
+            && is_time(&name)
+            && variable(&name).is_some_and(|it| is_endless(&it))
         {
             return Err(Failure::usage(format!("{name} is longer than 100 years"))
                 .advise("Write a time such as 600s."));
@@ -265,7 +266,29 @@ async fn open_at(endpoint: &str, name: &str, (bucket, path): (&str, &str)) -> Ou
 fn unusable(name: &str, error: &Error) -> Failure {
     let cause = root_cause(error);
     let advice = cause.contains("No CA certificates").then(authority_advice);
-    Failure::usage(format!("cannot open {name}: {cause}")).advise_all(advice)
+    Failure::usage(format!("cannot open {name}: {cause}"))
+        .advise_all(advice)
+        .advise_all(quoted_variables(&cause))
+}
+
+/// Advice on the variables whose value an error quotes. The library does not know their names.
+fn quoted_variables(cause: &str) -> Vec<String> {
+    let mut advice = Vec::new();
+    for (name, value) in env::vars_os() {
+        let (name, value) = (name.to_string_lossy(), value.to_string_lossy());
+        if setting_of(&name).is_none() || !cause.contains(&format!("\"{value}\"")) {
+            continue;
+        }
+        advice.push(match is_time(&name) {
+            true => format!("Give {name} a time such as 600s."),
+            false => format!("Correct {name}, or unset it."),
+        });
+    }
+    advice
+}
+
+fn is_time(variable: &str) -> bool {
+    variable.ends_with("_TIMEOUT") || variable.ends_with("_INTERVAL")
 }
 
 /// A proxy that no request uses replaces those of the environment.

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard};
 
 use futures_util::TryStreamExt;
+use futures_util::future::join_all;
 use kvorum_protocol::message::{GetValue, KeyState};
 use kvorum_protocol::{Key, Part};
 
@@ -92,8 +93,9 @@ impl Source {
     pub(super) async fn read(self: Arc<Self>, batch: Vec<(Key, u128)>) -> Outcome<Vec<Read>> {
         let keys = Vec::from_iter(batch.iter().map(|(key, _)| key.clone()));
         let mut reads = Vec::new();
-        for ((key, before), state) in batch.into_iter().zip(self.range.read(&keys).await) {
+        for ((key, before), state) in batch.into_iter().zip(self.read_states(&keys).await) {
             let stored = match state {
+                Err(failure) if failure.code() == ExitCode::Damaged => Err(failure),
                 Ok(state) if !has_large(&state.versions) => Ok(Stored { state, lost: Vec::new() }),
                 state => Box::pin(self.complete(&key, state.ok())).await,
             };
@@ -107,6 +109,20 @@ impl Source {
             }
         }
         Ok(reads)
+    }
+
+    /// Reads the corrupt keys a second time, all at once, because each of those reads waits for a repair.
+    async fn read_states(&self, keys: &[Key]) -> Vec<Outcome<KeyState>> {
+        let first = self.range.read(keys).await;
+        let reads = keys.iter().zip(first).map(|(key, state)| async move {
+            match state {
+                Err(failure) if failure.code() == ExitCode::Damaged => {
+                    self.range.read_one(key).await
+                }
+                state => state,
+            }
+        });
+        join_all(reads).await
     }
 
     /// Reads a key unless its state is known, and stores its parts. A lost value counts as stored if an earlier backup has its parts.

@@ -217,7 +217,10 @@ impl KeyWrite<'_> {
         if self.added_newest.is_none() || self.added_newest != newest.dot {
             return Ok(false);
         }
-        let index = self.comparison().find(newest, &Vec::from_iter(found)).await;
+        // A deleted key gets its null version back as an ordinary one.
+        let comparison = Comparison { roles: false, ..self.comparison() };
+        let of_its_kind = found.iter().filter(|it| it.is_marker == newest.is_marker);
+        let index = comparison.find(newest, &Vec::from_iter(of_its_kind)).await;
         Ok(index.map_err(|it| self.unread(it))?.is_none())
     }
 
@@ -228,7 +231,14 @@ impl KeyWrite<'_> {
         current: &Value,
         found: &[Value],
     ) -> Outcome<Plan<'v>> {
-        let appends = self.newer_than(wanted, current, found).await?.unwrap_or_default();
+        let mut appends = self.newer_than(wanted, current, found).await?.unwrap_or_default();
+        // An import or a restore that rolls a key back adds an old version again, with its old time. The newer ones are then beneath it.
+        if let Some(next) = appends.first() {
+            let index = self.comparison().find(next, &Vec::from_iter(found)).await;
+            if index.map_err(|it| self.unread(it))?.is_some() {
+                appends.clear();
+            }
+        }
         let mut plan = Plan { appends, ..Plan::default() };
         self.put_newest_first(&mut plan, None).await?;
         Ok(plan)
