@@ -780,8 +780,9 @@ def test_a_restore_that_keeps_does_not_undo_a_rollback(cluster):
     site.kv("bucket", "create", "docs", "--rule", "consensus", "--versioning", "enabled")
     site.kv("put", "config", "good", "-b", "docs")
     site.kv("export", "good.jsonl")
-    site.kv("put", "config", "bad", "-b", "docs")
+    removed, _ = (int(site.kv("put", "config", value, "-b", "docs")) for value in ("removed", "bad"))
     site.kv("backup", "create", "repo")
+    site.connect().bucket("docs").delete_version(b"config", removed)
     site.kv("import", "good.jsonl", "--existing", "replace")
     site.kv("restore", "repo", "--existing", "keep")
     assert site.history("config", "docs") == [b"good", b"bad", b"good"]
@@ -1013,9 +1014,12 @@ def test_the_advice_on_damaged_backups_works(cluster):
 def test_a_foreign_file_with_a_high_number_is_named(cluster):
     site = cluster(1)
     site.kv("backup", "create", "repo")
-    (site.dir / "repo/completed/20261231").touch()
-    for command in "ls", "create":
-        assert b"completed/20261231" in site.run(KV, "backup", command, "repo", exits=7).stderr
+    (site.dir / "repo/pruned").mkdir()
+    for file in "completed/20261231", "pruned/20261231":
+        (site.dir / "repo" / file).touch()
+        for command in "ls", "create":
+            assert file.encode() in site.run(KV, "backup", command, "repo", exits=7).stderr
+        (site.dir / "repo" / file).unlink()
 
 
 def test_a_damaged_backup_that_stays_keeps_the_parts_that_it_has_reused(cluster):

@@ -53,6 +53,23 @@ def test_a_mirror_that_overwrites_does_not_copy_a_later_loss(cluster):
     assert len(source.values()) < len(target.values()) == 60
 
 
+def test_an_overwrite_that_fails_does_not_accept_a_loss(cluster):
+    source, target = cluster(3), cluster(1)
+    source.kv("bucket", "create", "single", "--n", 1)
+    source.eventually("status")
+    source.load("single", range(60))
+    mirror = "mirror", *target.as_target()[:4], "--once"
+    source.kv(*mirror)
+    source.replace_disks(["n1"])
+    source.eventually("status")
+    source.kill(["n2"])
+    source.kv(*mirror, "--overwrite", "--timeout", "500ms", exits=6)
+    source.start_node("n2")
+    source.eventually("status")
+    source.kv(*mirror, exits=7)
+    assert len(target.values()) == 60
+
+
 def test_a_mirror_that_is_stopped_copies_again_what_its_target_has_lost(cluster):
     source, target = cluster(1), cluster(3)
     source.load("default", [f"old{number}" for number in range(30)])

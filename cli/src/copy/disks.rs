@@ -33,6 +33,14 @@ impl OwnerDisks {
     pub(super) fn is_empty(&self) -> bool {
         self.ids.is_empty()
     }
+
+    /// Gives the nodes that have not answered their `earlier` disks, so that a replacement is noticed when they return.
+    pub(super) fn with_unseen_from(mut self, earlier: &OwnerDisks) -> OwnerDisks {
+        for (node, id) in self.ids.iter_mut().filter(|(_, id)| **id == UNSEEN) {
+            *id = earlier.ids.get(node).copied().unwrap_or(UNSEEN);
+        }
+        self
+    }
 }
 
 /// The id of a disk whose node has not answered.

@@ -250,7 +250,7 @@ struct Mirror<'a> {
     tasks: RefCell<BTreeMap<BucketName, Task>>,
     /// They outlast the tasks, which start again when a setting changes.
     configurations: RefCell<BTreeMap<BucketName, Arc<TargetConfiguration>>>,
-    /// The buckets whose source `--overwrite` has accepted as it was. A later loss stops their copy, as it does without that option.
+    /// The buckets that `--overwrite` has scanned once. A later loss stops their copy, as it does without that option.
     accepted: RefCell<BTreeSet<BucketName>>,
     /// The target may have writes that a scan misses, until all its nodes have been seen in sync. With `--overwrite` these are its own.
     /// A node that was away may also have the first attempt of a write that the mirror has repeated elsewhere, and replaced since.

@@ -130,6 +130,13 @@ pub fn interim_configuration(old: &[u8], new: &Bytes) -> Bytes {
     if interim == after { new.clone() } else { codec::encode(&interim) }
 }
 
+/// Whether a stored configuration sets nothing.
+pub fn is_default_configuration(stored: &[u8]) -> bool {
+    let Stored { public, cors, lifecycle, tagging, .. } = decode(Some(stored));
+    let has_tags = from_xml(&tagging).is_some_and(|it: Tagging| !it.tag_set.is_empty());
+    public == Rights::NONE && cors.is_empty() && lifecycle.is_empty() && !has_tags
+}
+
 /// Whether the `new` stored configuration has lifecycle rules, and other ones than the `old`.
 pub fn brings_lifecycle_rules(old: &[u8], new: &[u8]) -> bool {
     let rules = decode(Some(new)).lifecycle;
@@ -545,11 +552,13 @@ impl Catalog {
         changed: impl Fn(Option<&[u8]>) -> Bytes,
     ) -> Result<bool, OperationError> {
         let read = self.state.get(bucket.state_key()).send().await?;
-        let Some(old) = read.values.first() else { return Ok(false) };
-        if changed(Some(&old.value)) != codec::encode(&Stored::default()) {
+        let old = read.values.first().map(|it| &it.value[..]);
+        if !is_default_configuration(&changed(old)) {
             return Ok(false);
         }
-        self.state.delete(bucket.state_key()).if_revision(read.revision()).send().await?;
+        if old.is_some() {
+            self.state.delete(bucket.state_key()).if_revision(read.revision()).send().await?;
+        }
         Ok(true)
     }
 

@@ -196,7 +196,7 @@ pub(crate) struct Verifier {
     has_trailer: bool,
 }
 
-fn announced_md5(headers: &HeaderMap) -> S3Result<Option<[u8; 16]>> {
+pub(crate) fn announced_md5(headers: &HeaderMap) -> S3Result<Option<[u8; 16]>> {
     let Some(text) = headers.get("content-md5") else { return Ok(None) };
     let digest = BASE64.decode(text).ok().and_then(|it| it.try_into().ok());
     require!(digest.is_some(), InvalidDigest, "Content-MD5 is not 16 bytes in base64.");

@@ -39,7 +39,7 @@ use std::time::Duration;
 
 pub use catalog::{
     STATE_BUCKET, brings_lifecycle_rules, configuration_key, ends_rules_or_acl,
-    has_other_public_acl, interim_configuration, keeps_lifecycle_rules,
+    has_other_public_acl, interim_configuration, is_default_configuration, keeps_lifecycle_rules,
 };
 pub use error::StartError;
 pub use limits::SPARE_PIECES;

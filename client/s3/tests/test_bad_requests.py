@@ -144,8 +144,9 @@ def test_a_refused_form_stores_nothing(s3, bucket, at):
         ("", {"x-amz-copy-source": "a/b"}, b"", "NotImplemented"),
         ("", {}, b"If-None-Match: *\r\n", "NotImplemented"),
         ("", {}, b"Content-Range: bytes 0-4/9\r\n", "NotImplemented"),
-        ("", {}, b"Content-MD5: AAAAAAAAAAAAAAAAAAAAAA==\r\n", "InvalidArgument"),
-        ("?order=17", {}, b"Content-Length: 5\r\n", 204),
+        ("", {}, b"Content-MD5: AAAAAAAAAAAAAAAAAAAAAA==\r\n", "BadDigest"),
+        ("", {}, b"x-amz-checksum-crc32: AAAAAA==\r\n", "InvalidArgument"),
+        ("?partner=17", {}, b"Content-MD5: XUFAKrxLKna5cZ2REBfFkg==\r\n", 204),
     ],
 )
 def test_a_form_refuses_what_it_would_ignore(s3, bucket, query, fields, part_header, expected):

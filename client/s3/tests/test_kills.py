@@ -184,7 +184,8 @@ def test_a_lifecycle_rule_can_be_removed_on_a_full_disk():
         s3.put_bucket_lifecycle_configuration(Bucket="files", LifecycleConfiguration=rules)
         site.impair_only_node(is_full=True)
         until(lambda: code(s3.put_object, Bucket="files", Key="a", Body=bytes(MIB // 2)) == "InsufficientStorage")
-        s3.delete_bucket_lifecycle(Bucket="files")
+        for _ in range(2):
+            s3.delete_bucket_lifecycle(Bucket="files")
         assert code(s3.get_bucket_lifecycle_configuration, Bucket="files") == "NoSuchLifecycleConfiguration"
 
 

@@ -588,15 +588,21 @@ impl Repository {
         for folder in ["completed", "manifests"] {
             files.extend(self.numbers_in(folder).await?.into_iter().map(|number| (number, folder)));
         }
+        let far_above = |file: String| {
+            let message = format!(
+                "{} has the file {file}, whose number is far above those of its backups",
+                self.name
+            );
+            Failure::new(ExitCode::Damaged, message)
+                .advise("If another program has put it there, move it away. If the repository is a copy, complete that.")
+        };
+        if pruned > files.keys().last().unwrap_or(&0) + MOST_MISSING_BACKUPS {
+            return Err(far_above(format!("pruned/{pruned}")));
+        }
         let mut newest = pruned;
         for (&number, folder) in files.range(pruned..) {
             if number - newest > MOST_MISSING_BACKUPS {
-                let (name, missing) = (&self.name, number - newest - 1);
-                let message = format!(
-                    "{name} has the file {folder}/{number}, but none of the {missing} backups before it"
-                );
-                return Err(Failure::new(ExitCode::Damaged, message)
-                    .advise("If another program has put it there, move it away. If the repository is a copy, copy its folder pruned too."));
+                return Err(far_above(format!("{folder}/{number}")));
             }
             newest = number;
         }

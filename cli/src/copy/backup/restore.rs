@@ -509,7 +509,10 @@ impl Restore<'_> {
 
     fn warn_of_kept_configuration(&self, saved: &SavedBucket, bucket: &Bucket, found: &Bytes) {
         let name = &bucket.name;
-        let has_saved_one = saved.s3_configuration.as_ref().is_some_and(|it| !it.is_empty());
+        let has_saved_one = saved
+            .s3_configuration
+            .as_ref()
+            .is_some_and(|it| !kvorum_s3::is_default_configuration(it));
         if found.is_empty() && has_saved_one && self.options.into.is_none() {
             self.output.warn(&format!(
                 "bucket {name} does not get the backup's S3 configuration, and has no ACL, CORS rules, lifecycle rules or tags. Set them again, or restore with --existing replace and without --prefix."

@@ -175,16 +175,19 @@ impl Mirror<'_> {
         found: InTarget,
         disks: &Disks,
     ) -> Outcome<()> {
+        let has_scanned = |task: &Task| !task.bucket.guard.is_assumed();
+        if self.must_accept(&source.name)
+            && self.tasks.borrow().get(&source.name).is_some_and(has_scanned)
+        {
+            self.accepted.borrow_mut().insert(source.name.detached());
+        }
         match self.copy_bucket(source, pinned, found, disks).await? {
             BucketCopy::Equal(target, configuration) => {
-                self.start_bucket(source, pinned, target.clone(), None)?;
-                if self.must_accept(&source.name) {
-                    self.accept_source(&source.name, disks)?;
-                }
+                self.start_bucket(source, pinned, target.clone(), None, disks)?;
                 self.finish_configuration(&target, configuration).await?;
             }
             BucketCopy::OtherSettings(target) => {
-                self.start_bucket(source, pinned, target, Some(Stopped::OtherSettings))?;
+                self.start_bucket(source, pinned, target, Some(Stopped::OtherSettings), disks)?;
             }
             BucketCopy::Outdated => {
                 self.tasks.borrow_mut().remove(&source.name);
@@ -368,16 +371,9 @@ impl Mirror<'_> {
         LossGuard::open(self.state.catalog_disks(bucket), copies)
     }
 
+    /// Whether `--overwrite` has yet to make the target's bucket equal to the source's, whatever that has lost.
     fn must_accept(&self, bucket: &BucketName) -> bool {
         self.options.overwrite && !self.accepted.borrow().contains(bucket)
-    }
-
-    /// Takes the source as complete with these disks, before the bucket's new task first runs.
-    fn accept_source(&self, bucket: &BucketName, disks: &Disks) -> Outcome<()> {
-        self.settings_guard(bucket)?.accept(disks)?;
-        self.tasks.borrow()[bucket].bucket.guard.accept(disks)?;
-        self.accepted.borrow_mut().insert(bucket.detached());
-        Ok(())
     }
 
     async fn may_have_lost_settings(&self, source: &Bucket) -> Outcome<bool> {
@@ -475,6 +471,7 @@ impl Mirror<'_> {
         pinned: &BucketName,
         target: Bucket,
         stopped: Option<Stopped>,
+        disks: &Disks,
     ) -> Outcome<()> {
         let ranges = [
             Mirror::range(&self.source, pinned),
@@ -494,6 +491,9 @@ impl Mirror<'_> {
                 ));
             }
             let bucket = BucketMirror::new(ranges, settings.each_ref(), only_compares, self)?;
+            if self.must_accept(&source.name) {
+                bucket.guard.assume(disks);
+            }
             if let Some(stopped) = stopped {
                 self.status.note_stopped(&source.name, stopped);
             }

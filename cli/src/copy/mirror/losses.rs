@@ -26,6 +26,8 @@ struct Known {
     complete: OwnerDisks,
     /// The disks at the start of the last scan that found them all rebuilt.
     scanned: OwnerDisks,
+    /// `complete` is only assumed, and is not saved.
+    is_assumed: bool,
 }
 
 impl LossGuard {
@@ -34,7 +36,11 @@ impl LossGuard {
         Ok(LossGuard {
             file,
             copies,
-            known: Mutex::new(Known { complete, scanned: OwnerDisks::default() }),
+            known: Mutex::new(Known {
+                complete,
+                scanned: OwnerDisks::default(),
+                is_assumed: false,
+            }),
         })
     }
 
@@ -86,13 +92,39 @@ impl LossGuard {
     }
 
     /// Takes the source as complete with these disks.
-    pub(super) fn accept(&self, disks: &Disks) -> Outcome<()> {
+    fn accept(&self, disks: &Disks) -> Outcome<()> {
         let mut known = self.known();
         let owners = disks.of_owners();
-        if known.complete != owners {
-            write_state(&self.file, &serde_json::to_vec(&owners).expect("its keys are text"))?;
-            known.complete = owners;
+        if known.complete != owners && !known.is_assumed {
+            self.save(&owners)?;
+        }
+        known.complete = owners;
+        Ok(())
+    }
+
+    /// Takes the source as complete with these disks, as `--overwrite` asks. That is saved only by [`LossGuard::confirm`], so a run that
+    /// fails or is interrupted leaves the next one guarded.
+    pub(super) fn assume(&self, disks: &Disks) {
+        let mut known = self.known();
+        known.complete = disks.of_owners().with_unseen_from(&known.complete);
+        known.is_assumed = true;
+    }
+
+    pub(super) fn is_assumed(&self) -> bool {
+        self.known().is_assumed
+    }
+
+    /// Call this after a complete scan.
+    pub(super) fn confirm(&self) -> Outcome<()> {
+        let mut known = self.known();
+        if known.is_assumed {
+            self.save(&known.complete)?;
+            known.is_assumed = false;
         }
         Ok(())
+    }
+
+    fn save(&self, owners: &OwnerDisks) -> Outcome<()> {
+        write_state(&self.file, &serde_json::to_vec(owners).expect("its keys are text"))
     }
 }

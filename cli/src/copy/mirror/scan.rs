@@ -149,6 +149,7 @@ impl BucketMirror {
         self.status.end_scan(bucket);
         let has_kept_keys = self.status.keeps_keys(bucket) || !self.marks().scanned.is_empty();
         self.guard.end_comparison(&disks, has_kept_keys)?;
+        self.guard.confirm()?;
         if follows_loss {
             let has_unfinished_keys = !self.marks().scanned.is_empty();
             self.target_guard.end_comparison(&target_disks, has_unfinished_keys)?;

@@ -232,16 +232,33 @@ impl KeyWrite<'_> {
         found: &[Value],
     ) -> Outcome<Plan<'v>> {
         let mut appends = self.newer_than(wanted, current, found).await?.unwrap_or_default();
-        // An import or a restore that rolls a key back adds an old version again, with its old time. The newer ones are then beneath it.
-        if let Some(next) = appends.first() {
-            let index = self.comparison().find(next, &Vec::from_iter(found)).await;
-            if index.map_err(|it| self.unread(it))?.is_some() {
-                appends.clear();
-            }
+        if self.is_rolled_back(&appends, &wanted[appends.len()..], found).await? {
+            appends.clear();
         }
         let mut plan = Plan { appends, ..Plan::default() };
         self.put_newest_first(&mut plan, None).await?;
         Ok(plan)
+    }
+
+    /// Whether the target has one of the `newer` versions beneath its current one. An import or a restore that rolls a key back adds an old
+    /// version again, with its old time. So a version that is also among the `older` ones proves nothing.
+    async fn is_rolled_back(
+        &self,
+        newer: &[&Value],
+        older: &[&Value],
+        found: &[Value],
+    ) -> Outcome<bool> {
+        for there in found {
+            let is_among = async |wanted| {
+                self.comparison().position(wanted, there).await.map(|it| it.is_some())
+            };
+            if is_among(newer).await.map_err(|it| self.unread(it))?
+                && !is_among(older).await.map_err(|it| self.unread(it))?
+            {
+                return Ok(true);
+            }
+        }
+        Ok(false)
     }
 
     /// Completes a copy that was interrupted after its newest version. Returns whether there was one.

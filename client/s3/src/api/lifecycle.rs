@@ -246,10 +246,6 @@ pub(super) async fn delete_bucket_lifecycle(
     input: dto::DeleteBucketLifecycleInput,
 ) -> S3Result<dto::DeleteBucketLifecycleOutput> {
     let bucket = call.bucket(&input.bucket, Need::Admin).await?;
-    let change = |stored: &mut Stored| {
-        stored.lifecycle = Bytes::new();
-        stored.transitions_small_objects = false;
-    };
-    call.gateway.catalog.configure(&bucket, change).await?;
+    call.gateway.catalog.configure(&bucket, |it| it.lifecycle = Bytes::new()).await?;
     Ok(dto::DeleteBucketLifecycleOutput::default())
 }

@@ -5,9 +5,11 @@ use hyper::HeaderMap;
 use hyper::header::{CONTENT_DISPOSITION, HeaderName, HeaderValue};
 use memchr::memmem::find;
 use percent_encoding::percent_decode_str;
+use s3s::crypto::{Checksum as _, Md5};
 use s3s::{S3Error, S3Result, s3_error};
 
 use super::screen::check_form_headers;
+use crate::checksum::announced_md5;
 use crate::error::require;
 use crate::limits;
 
@@ -37,9 +39,18 @@ impl<'a> Form<'a> {
             if start > limits::FORM_FIELDS_BYTES {
                 return Err(malformed());
             }
-            let disposition = disposition_of(&body[at..])?;
+            let Head { disposition, mut headers } = head_of(&body[at..])?;
             at = end_of(delimiter, start)?;
             let content = start..at - delimiter.len();
+            if let Some(md5) = announced_md5(&headers)? {
+                require!(
+                    Md5::checksum(&body[content.clone()]) == md5,
+                    BadDigest,
+                    "A part of the form does not match its Content-MD5."
+                );
+                headers.remove("content-md5");
+            }
+            check_form_headers(&headers)?;
             let name = disposition.get("name").and_then(|it| HeaderName::try_from(it).ok());
             let name = name.ok_or_else(malformed)?;
             if name == "file" {
@@ -68,8 +79,15 @@ fn malformed_head() -> S3Error {
     )
 }
 
-/// Checks the head of the part that follows a delimiter, and returns the parameters of its `Content-Disposition`.
-fn disposition_of(part: &[u8]) -> S3Result<Parameters> {
+struct Head {
+    /// The parameters of `Content-Disposition`.
+    disposition: Parameters,
+    /// The other headers.
+    headers: HeaderMap,
+}
+
+/// Parses the head of the part that follows a delimiter.
+fn head_of(part: &[u8]) -> S3Result<Head> {
     let head = &part[..find(part, b"\r\n\r\n").ok_or_else(malformed_head)?];
     let head = str::from_utf8(head).map_err(|_| {
         s3_error!(MalformedPOSTRequest, "A part's headers, with the file's name, must be UTF-8.")
@@ -80,7 +98,7 @@ fn disposition_of(part: &[u8]) -> S3Result<Parameters> {
     if !lines.next().is_some_and(|padding| padding.trim_matches([' ', '\t']).is_empty()) {
         return Err(malformed());
     }
-    let mut dispositions = Vec::new();
+    let (mut dispositions, mut headers) = (Vec::new(), HeaderMap::new());
     for line in lines {
         let header = line.split_once(':').filter(|_| !line.contains(['\r', '\n']));
         let (name, value) = header.ok_or_else(malformed_head)?;
@@ -95,19 +113,17 @@ fn disposition_of(part: &[u8]) -> S3Result<Parameters> {
             );
         } else {
             let value = HeaderValue::try_from(value.trim()).map_err(|_| malformed_head())?;
-            check_form_headers(&HeaderMap::from_iter([(name, value)]))?;
+            headers.try_append(name, value).map_err(|_| malformed_head())?;
         }
     }
-    match dispositions[..] {
-        [disposition] => Parameters::parse(disposition).ok_or_else(malformed_head),
-        _ => Err(malformed_head()),
-    }
+    let [disposition] = dispositions[..] else { return Err(malformed_head()) };
+    Ok(Head { disposition: Parameters::parse(disposition).ok_or_else(malformed_head)?, headers })
 }
 
 /// Whether the rest of a form, after the delimiter that ends its file, has neither another file nor more of that one.
 fn has_only_fields(mut rest: &[u8], delimiter: &[u8]) -> bool {
     while let Some(end) = find(rest, delimiter) {
-        let Ok(disposition) = disposition_of(&rest[..end]) else { return false };
+        let Ok(Head { disposition, .. }) = head_of(&rest[..end]) else { return false };
         if disposition.get("name").is_none_or(|name| name.eq_ignore_ascii_case("file")) {
             return false;
         }

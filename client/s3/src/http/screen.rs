@@ -445,14 +445,11 @@ fn is_parameter_of_application(call: &str, name: &str, value: &str) -> bool {
         call,
         "PutObject" | "CreateMultipartUpload" | "UploadPart" | "CompleteMultipartUpload"
     );
+    let name = name.to_ascii_lowercase();
     // A mistake in building the URL may leave a `?` or `amp;` before a name.
     let is_plain = name.bytes().all(|it| it.is_ascii_alphanumeric() || b"-_.".contains(&it));
-    is_upload && is_plain && !resembles_write_parameter(name) && !value.is_empty()
-}
-
-fn resembles_write_parameter(name: &str) -> bool {
-    let name = name.to_ascii_lowercase();
-    WRITE_PARAMETERS.iter().any(|start| name.starts_with(start))
+    let resembles_known = WRITE_PARAMETERS.iter().any(|start| name.starts_with(start));
+    is_upload && is_plain && !resembles_known && !value.is_empty()
 }
 
 /// Refuses another call that has lost a parameter. Without its source a copy is an empty put, and without its id an abort is a delete.
@@ -562,8 +559,11 @@ pub(super) fn check_form_headers(headers: &HeaderMap) -> S3Result<()> {
 
 /// `s3s` ignores a form's query, also one that names another call or a condition.
 pub(super) fn check_form_query(uri: &Uri) -> S3Result<()> {
+    const OF_OTHER_CALLS: [&str; 7] =
+        ["acl", "delete", "partnumber", "tagging", "uploadid", "uploads", "versionid"];
     for name in query(uri)?.keys() {
-        let is_ignored = name == "delete" || resembles_write_parameter(name);
+        let lowercase = name.to_ascii_lowercase();
+        let is_ignored = OF_OTHER_CALLS.contains(&&*lowercase) || lowercase.starts_with("if-");
         require!(
             !is_ignored,
             NotImplemented,
