@@ -277,9 +277,6 @@ pub const BULK_ORDERS: usize = 32;
 /// Files of placements that wait for their write. It holds several seconds of saves, and further ones are dropped.
 pub const QUEUED_PLACEMENT_FILES: usize = 1_024;
 
-/// The threads that list the fragments' directories at startup. They mostly wait for the disk.
-pub const LISTING_THREADS: std::num::NonZeroUsize = std::num::NonZeroUsize::new(16).unwrap();
-
 /// Threads that write the files of large values. One syncs while another one writes.
 pub const FRAGMENT_WRITERS: usize = 2;
 

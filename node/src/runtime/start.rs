@@ -405,9 +405,7 @@ fn start_bulk(
     let new_disk = NewDiskMark::open(directory, shard.is_rebuilding() || place.is_new())?;
     let files = FaultInjected(DiskFiles::new(&place.path).map_err(OpenError::from)?);
     place.claim(config, shard.store_id())?;
-    let (fragments, held) =
-        FragmentDirectory::open_on_threads(Arc::new(files), limits::LISTING_THREADS)
-            .map_err(OpenError::from)?;
+    let (fragments, held) = FragmentDirectory::open(Arc::new(files)).map_err(OpenError::from)?;
     let fragments = Arc::new(fragments.requiring(place.required_file()));
     tracing::info!(fragments = held.len(), "opened the fragments of large values");
     let (scrub_bytes_per_s, scrub_every_ms) = scrub_pace(config);

@@ -8,7 +8,6 @@
 //! process has changed it.
 
 use std::collections::BTreeMap;
-use std::num::NonZeroUsize;
 use std::ops::RangeInclusive;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
@@ -117,26 +116,6 @@ pub(super) fn remove<F: Files>(files: &F, file: &str) -> Result<(), FileError> {
     }
 }
 
-/// Subdirectories that have just been opened, by name, and their sealed fragments.
-struct Subdirectories<F> {
-    places: Vec<(String, Arc<Place<F>>)>,
-    sealed: Vec<FragmentName>,
-}
-
-impl<F: Files> Subdirectories<F> {
-    /// Skips the names that no subdirectory of fragments has.
-    fn open(top: &F, names: &[String]) -> Result<Subdirectories<F>, FileError> {
-        let (mut places, mut sealed) = (Vec::new(), Vec::new());
-        for name in names {
-            let Some(keys) = keys_of(name) else { continue };
-            let place = Place::new(Arc::new(top.subdirectory(name)?), None);
-            sealed.extend(place.open()?.into_iter().filter(|it| keys.contains(&it.key)));
-            places.push((name.clone(), place));
-        }
-        Ok(Subdirectories { places, sealed })
-    }
-}
-
 /// The directories of a node's fragments. All its workers share it.
 pub struct FragmentDirectory<F> {
     pub(super) top: Arc<Place<F>>,
@@ -163,35 +142,14 @@ impl<F: Files> FragmentDirectory<F> {
     /// # Errors
     /// The I/O error. Nothing that was sealed is lost, and it can be called again.
     pub fn open(files: Arc<F>) -> Result<(FragmentDirectory<F>, Vec<FragmentName>), FileError> {
-        FragmentDirectory::open_on_threads(files, NonZeroUsize::MIN)
-    }
-
-    /// Like [`FragmentDirectory::open`]. Each subdirectory takes a read and a sync, which a disk completes sooner if it gets several at once.
-    ///
-    /// # Errors
-    /// As for [`FragmentDirectory::open`].
-    pub fn open_on_threads(
-        files: Arc<F>,
-        threads: NonZeroUsize,
-    ) -> Result<(FragmentDirectory<F>, Vec<FragmentName>), FileError> {
         let top = Place::new(files, None);
         let mut sealed = top.open()?;
-        let names = top.files.subdirectories()?;
-        let open = |names| Subdirectories::open(&*top.files, names);
-        let mut shares = names.chunks(names.len().div_ceil(threads.get()).max(1));
-        let own_share = shares.next().unwrap_or_default();
-        let opened = std::thread::scope(|scope| {
-            let others = Vec::from_iter(shares.map(|share| scope.spawn(move || open(share))));
-            let mut opened = vec![open(own_share)];
-            opened
-                .extend(others.into_iter().map(|it| it.join().expect("a listing does not panic")));
-            opened
-        });
         let mut subdirectories = BTreeMap::new();
-        for share in opened {
-            let share = share?;
-            subdirectories.extend(share.places);
-            sealed.extend(share.sealed);
+        for name in top.files.subdirectories()? {
+            let Some(keys) = keys_of(&name) else { continue };
+            let place = Place::new(Arc::new(top.files.subdirectory(&name)?), None);
+            sealed.extend(place.open()?.into_iter().filter(|it| keys.contains(&it.key)));
+            subdirectories.insert(name, place);
         }
         sealed.sort_unstable();
         // An interrupted move leaves a file in both places.

@@ -12,8 +12,7 @@ use kvorum_store::{
 use crate::support::fragments::{Holder, NARROW, Part, SMALL};
 
 fn start<F: Files>(files: F) -> (Holder<F>, Arc<FragmentDirectory<F>>) {
-    let (directory, found) =
-        FragmentDirectory::open_on_threads(Arc::new(files), 2.try_into().unwrap()).unwrap();
+    let (directory, found) = FragmentDirectory::open(Arc::new(files)).unwrap();
     let directory = Arc::new(directory);
     let worker = FragmentWorker::sharing(Arc::clone(&directory), NARROW);
     (Holder { worker, found }, directory)
