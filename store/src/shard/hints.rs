@@ -462,29 +462,36 @@ impl Hints {
 
     /// Marks a hint as unreadable. Returns false if it already was.
     fn set_aside(&mut self, key: &RecordKey, error: ReadError, now_ns: u64) -> bool {
-        let before = self.keys.remove(key);
-        let is_news = !matches!(before, Some(Hinted::Unreadable(_)));
-        let (known, bytes, backoff_ms) = match before {
+        let (known, bytes) = match self.keys.remove(key) {
             Some(Hinted::Unreadable(before)) => {
-                self.due.remove(&(before.due_ns, key.clone()));
-                (before.known, before.bytes, before.backoff_ms)
+                // Only retries back off. A burst of failed requests would otherwise delay the next one by the longest backoff.
+                self.keys.insert(key.clone(), Hinted::Unreadable(Unreadable { error, ..before }));
+                return false;
             }
             Some(Hinted::Listed(known)) => {
                 self.unlist(key, &known);
-                (Some(known), 0, limits::UNREADABLE_REST_MS)
+                (Some(known), 0)
             }
             Some(Hinted::Unread(bytes)) => {
                 self.unread.remove(key);
-                (None, bytes, limits::UNREADABLE_REST_MS)
+                (None, bytes)
             }
-            None => (None, 0, limits::UNREADABLE_REST_MS),
+            None => (None, 0),
         };
-        let due_ns = now_ns.saturating_add(backoff_ms * NS_PER_MS);
-        let backoff_ms = (backoff_ms * 2).min(limits::UNREADABLE_REST_LONGEST_MS);
-        self.due.insert((due_ns, key.clone()));
-        let unreadable = Unreadable { known, bytes, error, due_ns, backoff_ms };
+        let backoff_ms = limits::UNREADABLE_REST_MS;
+        let unreadable = Unreadable { known, bytes, error, due_ns: now_ns, backoff_ms };
         self.keys.insert(key.clone(), Hinted::Unreadable(unreadable));
-        is_news
+        self.schedule_retry(key, now_ns);
+        true
+    }
+
+    /// Schedules the next read of an unreadable hint, and doubles its backoff.
+    fn schedule_retry(&mut self, key: &RecordKey, now_ns: u64) {
+        let Some(Hinted::Unreadable(hint)) = self.keys.get_mut(key) else { return };
+        self.due.remove(&(hint.due_ns, key.clone()));
+        hint.due_ns = now_ns.saturating_add(hint.backoff_ms * NS_PER_MS);
+        hint.backoff_ms = (hint.backoff_ms * 2).min(limits::UNREADABLE_REST_LONGEST_MS);
+        self.due.insert((hint.due_ns, key.clone()));
     }
 
     fn list(&mut self, key: &RecordKey, known: &Known) {
@@ -578,10 +585,10 @@ impl Hints {
             return None;
         }
         let next = self.next_unread().or_else(|| {
-            let (key, hint) = self.unreadable().next().filter(|(_, it)| it.due_ns <= now_ns)?;
-            let (key, error) = (key.clone(), hint.error);
+            let (key, _) = self.unreadable().next().filter(|(_, it)| it.due_ns <= now_ns)?;
+            let key = key.clone();
             // Reschedule it now, so that it is not read twice.
-            self.set_aside(&key, error, now_ns);
+            self.schedule_retry(&key, now_ns);
             Some(key)
         });
         self.reading += usize::from(next.is_some());
