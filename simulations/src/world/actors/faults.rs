@@ -65,7 +65,13 @@ impl World {
                 let (nodes, down_ns) = (nodes.iter().rev().copied().collect(), down_us * 1_000);
                 let by_readiness = matches!(fault, Fault::ReplaceDisksWhenReady { .. });
                 let until_ns = self.until_ns(*for_us);
-                self.ask_status(Replacement { nodes, down_ns, until_ns, by_readiness });
+                self.ask_status(Replacement {
+                    nodes,
+                    down_ns,
+                    until_ns,
+                    by_readiness,
+                    lost_nodes: 0,
+                });
             }
             Fault::StaleView { node, for_us } => self.withhold_views(*node, self.until_ns(*for_us)),
             Fault::ClockJump { node, by_ms } => self.jump_clock(*node, *by_ms),

@@ -31,6 +31,8 @@ pub(crate) struct Replacement {
     pub(crate) until_ns: u64,
     /// Whether the operator asks `/readyz` instead of the status.
     pub(crate) by_readiness: bool,
+    /// The number of lost nodes when the status was last healthy. After a further one, the manual says to wait for the status once.
+    pub(crate) lost_nodes: usize,
 }
 
 impl World {
@@ -256,15 +258,18 @@ impl World {
         if self.healed || self.schedule.now_ns() >= replacement.until_ns {
             return replacement.nodes.into_iter().for_each(|number| self.watch_left_out(number));
         }
-        let (is_safe, when) = match replacement.by_readiness {
+        let lost_nodes = self.budget.failed.len();
+        let by_readiness = replacement.by_readiness && lost_nodes <= replacement.lost_nodes;
+        let (is_safe, when) = match by_readiness {
             true => (self.are_all_ready(), "while all nodes are ready"),
             false => (self.is_healthy(), "while the status is healthy"),
         };
         if is_safe {
+            replacement.lost_nodes = lost_nodes;
             self.check_values(when);
             self.fragments.forget_wipes();
             if replacement.nodes.last().is_some_and(|node| self.wipe(*node, replacement.down_ns)) {
-                self.reached.mark(match replacement.by_readiness {
+                self.reached.mark(match by_readiness {
                     true => Rare::DiskReplacedByReadiness,
                     false => Rare::DiskReplacedByStatus,
                 });
