@@ -177,8 +177,8 @@ fn check_random_range(index: &impl Index, model: &OrderModel, stream: &mut Strea
     let expected = model.iter().filter(|((key, _), entry)| {
         let passes = match filter {
             KeyFilter::All => true,
-            KeyFilter::Live => !entry.holds_nothing(),
-            KeyFilter::Current => !entry.holds_nothing() && !entry.is_marked_deleted,
+            KeyFilter::Live => entry.values > 0,
+            KeyFilter::Current => entry.values > 0 && !entry.is_marked_deleted,
             KeyFilter::Siblings => entry.values > 1,
             KeyFilter::Uploads => entry.has_uploads,
         };

@@ -32,7 +32,7 @@ pub struct OrderedRange<'a> {
 pub enum KeyFilter {
     /// Every record.
     All,
-    /// No records that [hold nothing](IndexEntry::holds_nothing).
+    /// The records with a live value: no tombstones, and none that have only open uploads.
     Live,
     /// The live records whose newest version is no delete marker.
     Current,
@@ -55,8 +55,8 @@ impl KeyFilter {
     pub(crate) fn passes(self, Listed { flags, .. }: Listed) -> bool {
         match self {
             KeyFilter::All => true,
-            KeyFilter::Live => flags & TOMBSTONE == 0,
-            KeyFilter::Current => flags & (TOMBSTONE | MARKED_DELETED) == 0,
+            KeyFilter::Live => flags & NO_VALUE == 0,
+            KeyFilter::Current => flags & (NO_VALUE | MARKED_DELETED) == 0,
             KeyFilter::Siblings => flags & SIBLINGS != 0,
             KeyFilter::Uploads => flags & UPLOADS != 0,
         }
@@ -64,7 +64,7 @@ impl KeyFilter {
 }
 
 /// The flags of a [`Listed`]. A record with one value has none.
-const TOMBSTONE: u8 = 1;
+const NO_VALUE: u8 = 1;
 const MARKED_DELETED: u8 = 2;
 const SIBLINGS: u8 = 4;
 const UPLOADS: u8 = 8;
@@ -81,7 +81,7 @@ impl Listed {
     pub(crate) fn of(index_key: &[u8], entry: &IndexEntry) -> Option<Listed> {
         let partition = partition_in(index_key).filter(|_| !entry.is_removed())?;
         let flag = |is_set: bool, flag: u8| if is_set { flag } else { 0 };
-        let flags = flag(entry.holds_nothing(), TOMBSTONE)
+        let flags = flag(entry.values == 0, NO_VALUE)
             | flag(entry.is_marked_deleted, MARKED_DELETED)
             | flag(entry.values > 1, SIBLINGS)
             | flag(entry.has_uploads, UPLOADS);

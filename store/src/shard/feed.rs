@@ -5,6 +5,7 @@
 //! half full or the table exceeds its budget. A *sweep* then indexes the backlog in small portions over several seconds. If the backlog
 //! fills up, requests are refused, which slows writers to the speed of the index. An idle shard indexes everything. After a checkpoint, a
 //! busy shard indexes records that were not written recently, and removal markers, which may block the freeing of segments.
+//! A scan pays for each backlog key in its range, so scans that have cost about as much as a sweep start one.
 //!
 //! **One-off keys**, written only once since they entered the table, are indexed early. When not all keys fit in the table, most are
 //! not rewritten soon, and indexing is cheapest while their records are still in the CPU cache.
@@ -81,6 +82,8 @@ pub(crate) struct Feed {
     one_off_keys: VecDeque<OneOffKey>,
     /// The number of copied records among them.
     queued_copies: usize,
+    /// The backlog keys that scans have had to summarise since they last started a sweep.
+    scanned_keys: usize,
     /// The highest synced sequence when the current pass over the backlog began.
     began_at: u64,
     /// Every removal marker up to this sequence is indexed.
@@ -175,6 +178,20 @@ impl Shard {
             keys: self.unindexed.len().max(1) as u64,
             seen: 0,
         });
+    }
+
+    /// Counts the backlog keys in the range of a scan, and indexes the backlog at once if scans keep paying for it.
+    pub(super) fn note_scanned_backlog(&mut self, keys: usize) {
+        self.feed.scanned_keys += keys;
+        if self.feed.scanned_keys < self.unindexed.len().max(self.options.fed_early) {
+            return;
+        }
+        self.feed.scanned_keys = 0;
+        let synced = self.commits.synced;
+        match &mut self.feed.sweep {
+            Some(sweep) => (sweep.through, sweep.spread_ns) = (sweep.through.max(synced), 0),
+            None => self.begin_sweep(synced, 0),
+        }
     }
 
     pub(super) fn is_sweeping(&self) -> bool {

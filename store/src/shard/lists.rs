@@ -104,6 +104,7 @@ impl Shard {
         Some(ReadJob(match listing {
             Listing::Scan(range) => {
                 let (overlay, wall_ms) = (self.overlays(&range), self.now.wall_ms);
+                self.note_scanned_backlog(overlay.len());
                 let examined_keys = self.options.scan_examined_keys;
                 Reading::Scan { token, range, overlay, examined_keys, wall_ms }
             }

@@ -56,6 +56,23 @@ fn list(store: &mut Store, partitions: &[u32], prefix: &str, limit: u32) -> Vec<
     }
 }
 
+#[test]
+fn scans_that_keep_paying_for_the_backlog_have_it_indexed() {
+    let options = ShardOptions { fed_early: 8, checkpoint_bytes: 1 << 20, ..ShardOptions::small() };
+    let mut store = Store::open(&SimFiles::new(), &MemoryDisk::new(), options, 1).unwrap();
+    store.at_once = true;
+    for key in ["a/1", "a/2", "a/3", "b/1"] {
+        store.put(key, "value");
+    }
+    let mut backlog_after = |prefix, keys| {
+        assert_eq!(list(&mut store, &[0, 1, 2, 3], prefix, 9).len(), keys);
+        store.settle();
+        store.opened.shard.stats().index_backlog
+    };
+    assert_eq!([(); 9].map(|()| backlog_after("c/", 0)), [4; 9], "these scans meet none of it");
+    assert_eq!([(); 4].map(|()| backlog_after("a/", 3)), [4, 4, 0, 0]);
+}
+
 /// Some keys equal the prefix that is listed.
 fn name(rng: &mut Rng) -> String {
     let begin = ["a", "ab", "b"][rng.below(3) as usize];
