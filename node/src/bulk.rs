@@ -606,6 +606,7 @@ impl Bulk {
             BulkInput::DiskFault => {
                 self.warned_ns = 0;
                 self.warn_peers(now);
+                self.monitor.list_now(now);
             }
             BulkInput::Replaced { key, upload, partitions } => {
                 self.announce_replaced(UploadName { key, upload }, &partitions);
@@ -781,7 +782,11 @@ impl Bulk {
             FragmentDone::Shared(names) => names.clone(),
             _ => Vec::new(),
         };
+        let damaged_before = self.holder.damaged();
         let answer = self.holder.done(now, job, done, &self.options);
+        if self.holder.damaged() > damaged_before {
+            self.monitor.list_now(now);
+        }
         for name in &doubted {
             self.holder.expect_move(name);
             self.retry_migrations(now);

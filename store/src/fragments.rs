@@ -72,7 +72,7 @@ impl fmt::Display for FragmentName {
 
 impl FragmentName {
     /// Parses a file's name; `None` for files that are not sealed fragments.
-    fn parse(file: &str) -> Option<FragmentName> {
+    pub fn parse(file: &str) -> Option<FragmentName> {
         let mut fields = file.split('-');
         let key = KeyHash(parse_hex(fields.next()?, 32)?);
         let upload = Actor(parse_hex(fields.next()?, 16)? as u64);

@@ -298,11 +298,20 @@ fn a_node_that_has_lost_only_its_segments_is_not_ready_before_the_hints_are_deli
 
 /// The line with which a node answers `/readyz`.
 pub(crate) fn readiness(site: &Site, node: &str) -> String {
+    get_over_tls(site, node, "/readyz")
+}
+
+/// The metrics of a node whose admin port requires a certificate.
+pub(crate) fn metrics_of(site: &Site, node: &str) -> Series {
+    parse(&get_over_tls(site, node, "/metrics"))
+}
+
+fn get_over_tls(site: &Site, node: &str, path: &str) -> String {
     let ours = site.directory("client");
     let name = ServerName::try_from("metrics.kvorum.internal").expect("a DNS name");
     let client = rustls::ClientConnection::new(tls(&ours, Some(&ours)), name).expect("TLS");
     let stream = rustls::StreamOwned::new(client, connect(site.base(node) + 2));
-    request(stream, "/readyz").expect("an answer").2
+    request(stream, path).expect("an answer").2
 }
 
 #[test]

@@ -261,7 +261,9 @@ fn value_lines(
             None => text,
         });
         if lost.contains(&upload) {
-            lines.push(format!("  {}", KeyValues::BEFORE_REMOVAL));
+            if value.parts > 0 {
+                lines.push(format!("  {}", KeyValues::BEFORE_REMOVAL));
+            }
             lines.push(format!("  {}", stored.advice(upload, &lost)));
         }
     }
@@ -285,6 +287,7 @@ fn value_text(value: &RepairedValue, topology: &Topology, style: Style) -> Strin
     let silent = silent.join(", ");
     match (lacking, unreadable, silent.is_empty()) {
         (0, ..) => style.good("the large value has all its fragments"),
+        _ if *parts == 0 => style.bad("the archived value is damaged: no owner has an intact copy"),
         (_, 0, true) => format!(
             "the large value can be read; {} lacked fragments before this repair",
             of_parts(*lacking)

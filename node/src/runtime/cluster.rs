@@ -123,7 +123,7 @@ impl Cluster {
     ) -> Result<Cluster, DeriveError> {
         let me = config.node.id;
         let held = saved_layout(&saved);
-        let config_check = config_check::begin(me, held.is_none());
+        let config_check = config_check::begin(config, held.is_none());
         let has_been_changed = initial_layout::has_been_changed(marks, epoch.as_deref());
         let layout = initial_layout::layout(config, (held, &saved), has_been_changed)?;
         let first_layout = layout.name();

@@ -311,6 +311,10 @@ pub(crate) const BYTES_PER_TURN: usize = 128 << 10;
 /// reported by then that it was removed or is misconfigured.
 pub(crate) const CONFIG_CHECK_WITHIN: Duration = Duration::from_secs(2);
 
+/// The same for the only initial member, if its directory is new. Nodes that have joined it may still be connected to its killed process,
+/// and dial it only once that connection has timed out.
+pub(crate) const SOLE_MEMBER_WAIT: Duration = IDLE_TIMEOUT.saturating_add(CONFIG_CHECK_WITHIN);
+
 /// How long an invited node tries to join: long enough for members to restart, short enough to report a wrong address soon.
 pub(crate) const JOIN_WITHIN: Duration = Duration::from_secs(20);
 

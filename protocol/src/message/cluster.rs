@@ -681,7 +681,7 @@ crate::wire_struct! {
     pub struct RepairedValue {
         /// The value's dot.
         pub dot: Dot,
-        /// The number of parts.
+        /// The number of parts; 0 for an archived version that no owner has intact.
         pub parts: u32,
         /// Parts with a fragment that no responding node has. The repair starts their reconstruction.
         pub lacking: u32,

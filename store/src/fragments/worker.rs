@@ -114,7 +114,7 @@ impl<F: Files> FragmentWorker<F> {
         })
     }
 
-    /// The error for a missing directory. It may return with all its files, so they count as unreadable and not as missing.
+    /// The error for a missing or unmounted directory. It may return with all its files, so they count as unreadable and not as missing.
     fn directory_error(&self) -> Option<FileError> {
         self.directory
             .top
@@ -122,6 +122,7 @@ impl<F: Files> FragmentWorker<F> {
             .free_bytes()
             .err()
             .filter(|error| error.kind == FileErrorKind::NotFound)
+            .or_else(|| self.directory.check_presence().err())
     }
 
     fn write(

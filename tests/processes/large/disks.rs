@@ -5,7 +5,7 @@ use std::net::TcpStream;
 use std::ops::Range;
 
 use crate::joining::{copy, wipe};
-use crate::metrics::readiness;
+use crate::metrics::{metrics_of, readiness};
 use crate::site::Site;
 use crate::until::until;
 use crate::values::random_bytes;
@@ -29,6 +29,24 @@ fn start_and_await_readiness(site: &mut Site, name: &str) {
     until("the node listens", || TcpStream::connect(("127.0.0.1", site.base(name) + 2)).ok());
     let is_ready = |node: &&str| readiness(site, node).starts_with("ready");
     until("all nodes are ready", || NODES.iter().all(is_ready).then_some(()));
+}
+
+#[test]
+fn a_directory_of_fragments_that_is_created_again_is_filled_before_the_status_is_healthy() {
+    let site = Site::start(3);
+    put(&site, 0..3);
+    let is_settled = |node: &&str| metrics_of(&site, node)["kvorum_large_values_unsettled"] < 1.0;
+    until("the values are settled", || NODES.iter().all(is_settled).then_some(()));
+    let fragments = site.directory("n2/log/fragments");
+    let count_files = || fs::read_dir(&fragments).expect("listed").count();
+    let before = count_files();
+    fs::remove_dir_all(&fragments).expect("removed");
+    until("the status names the fault", || {
+        site.kv(&["status"]).text().contains("cannot store large values").then_some(())
+    });
+    fs::create_dir(&fragments).expect("created");
+    site.is_healthy();
+    assert!(count_files() >= before);
 }
 
 /// On three nodes a value survives the loss of one, so a single readiness that comes too early loses it.

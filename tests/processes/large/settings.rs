@@ -63,6 +63,10 @@ fn fragments_move_to_their_own_directory_as_the_manual_says() {
     fs::remove_dir(old.join("0a1")).expect("removed");
     fs::rename(&new, &unmounted).expect("moved");
     assert!(refused_start(&site).contains("has none of this node's files"));
+    fs::create_dir(&new).expect("created");
+    fs::write(new.join("NOT_MOUNTED"), "").expect("written");
+    assert!(refused_start(&site).contains("has none of this node's files"));
+    fs::remove_dir_all(&new).expect("removed");
     fs::rename(&unmounted, &new).expect("moved");
 
     site.start_node("n1");
@@ -80,8 +84,10 @@ fn fragments_move_to_their_own_directory_as_the_manual_says() {
         site.kv(&["status"]).text().contains("cannot store large values").then_some(())
     });
     assert_ne!(site.kv(&["put", "third", "--file", "film", "--timeout", "3s"]).code, Some(0));
+    site.kv(&["get", "film", "--file", "copy", "--timeout", "3s"]);
     fs::remove_dir(&new).expect("nothing was written to the mount point");
     fs::rename(&unmounted, &new).expect("moved");
+    site.patiently(&["get", "film", "--file", "copy"]);
     site.patiently(&["put", "third", "--file", "film"]);
 }
 

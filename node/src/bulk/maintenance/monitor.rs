@@ -38,6 +38,11 @@ impl Monitor {
     pub(crate) fn next_ns(&self) -> Option<u64> {
         [self.compare_ns, self.outage_ns, self.save_ns, self.list_ns].into_iter().flatten().min()
     }
+
+    /// Brings the next listing forward. After a fault or a lost file, further files may be gone, so the status must not turn healthy yet.
+    pub(crate) fn list_now(&mut self, now: Now) {
+        self.list_ns = self.list_ns.map(|due_ns| due_ns.min(now.mono_ns));
+    }
 }
 
 /// Whether a timer fires now. It runs only while `is_needed`, and then fires after each `pause_ms`.

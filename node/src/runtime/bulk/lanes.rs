@@ -138,7 +138,8 @@ fn read<F: Files>(worker: &mut FragmentWorker<F>, job: FragmentJob) -> FragmentD
         tracing::warn!(
             file = %name,
             %error,
-            "cannot read a fragment; if the rest of the disk works, delete the file from the directory of the fragments, so that it is reconstructed"
+            "cannot read a fragment. Check the file's permissions and its disk. Deleting the file starts a reconstruction, which is safe \
+             only while `kv get` can read the value that `kv repair ls` names"
         );
     }
     done

@@ -7,6 +7,7 @@ use kvorum_gossip::{Fact, FactKind, FactVersion, FactsMessage};
 use kvorum_protocol::message::Features;
 use kvorum_ring::NodeId;
 
+use crate::config::Config;
 use crate::epoch::CatalogPhase;
 use crate::runtime::cluster::initial_layout::current_layout_key;
 use crate::runtime::cluster::{Cluster, ClusterOutput};
@@ -14,9 +15,14 @@ use crate::runtime::{handicap, limits};
 use crate::serving::{ConfigCheck, Decision, OwnState, has_lost_epoch};
 
 /// The check of a node that is starting. `is_new` says that it has no saved metadata.
-pub(super) fn begin(me: NodeId, is_new: bool) -> ConfigCheck {
-    let wait_ns = u64::try_from(limits::CONFIG_CHECK_WITHIN.as_nanos()).unwrap_or(u64::MAX);
-    ConfigCheck::new(me, is_new, wait_ns, handicap::planted())
+pub(super) fn begin(config: &Config, is_new: bool) -> ConfigCheck {
+    let wait = if is_new && config.cluster.members.len() == 1 {
+        limits::SOLE_MEMBER_WAIT
+    } else {
+        limits::CONFIG_CHECK_WITHIN
+    };
+    let wait_ns = u64::try_from(wait.as_nanos()).unwrap_or(u64::MAX);
+    ConfigCheck::new(config.node.id, is_new, wait_ns, handicap::planted())
 }
 
 impl Cluster {

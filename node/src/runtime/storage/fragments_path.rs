@@ -4,16 +4,16 @@
 //! otherwise be emptied if it belongs to another cluster, or if the nodes start while the disks of their logs are not mounted. A file in the log's
 //! directory says that there is a separate directory, so that the node does not take a bare mount point for it either.
 
-use std::fs;
+use std::fs::{self, DirEntry};
 use std::path::{Path, PathBuf};
 
-use kvorum_store::FragmentOptions;
+use kvorum_store::{FragmentName, FragmentOptions};
 
 use crate::config::Config;
 use crate::runtime::error::RunError;
 use crate::runtime::storage::directory::replace;
 use crate::runtime::storage::disk_space::{DiskSpace, device_of};
-use crate::runtime::storage::set_aside::{self, FRAGMENTS, LOST_AND_FOUND, OWNER_FILE, place_of};
+use crate::runtime::storage::set_aside::{self, FRAGMENTS, OWNER_FILE, place_of};
 
 /// Marks a log whose node has used a separate directory.
 const HAD_FRAGMENTS_PATH: &str = "HAD_FRAGMENTS_PATH";
@@ -130,10 +130,11 @@ fn log_line(store_id: u128) -> String {
     format!("log {store_id:032x}")
 }
 
-/// Whether a directory or one of its subdirectories has a file other than the owner's.
+/// Whether a directory or one of its direct subdirectories has a fragment. Other files, such as a note in a mount point, do not count.
 fn has_fragments(directory: &Path) -> bool {
-    let entries = fs::read_dir(directory).into_iter().flatten().flatten();
-    let mut others =
-        entries.filter(|it| it.file_name() != OWNER_FILE && it.file_name() != LOST_AND_FOUND);
-    others.any(|it| !it.file_type().is_ok_and(|kind| kind.is_dir()) || has_fragments(&it.path()))
+    let entries = |directory: &Path| fs::read_dir(directory).into_iter().flatten().flatten();
+    let is_fragment =
+        |entry: &DirEntry| entry.file_name().to_str().and_then(FragmentName::parse).is_some();
+    entries(directory)
+        .any(|entry| is_fragment(&entry) || entries(&entry.path()).any(|it| is_fragment(&it)))
 }

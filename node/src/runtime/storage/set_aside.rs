@@ -22,7 +22,7 @@ use crate::runtime::storage::directory::{replace, sync_directory};
 pub(super) const OWNER_FILE: &str = "owner";
 
 /// Present if the directory is the root of a file system.
-pub(super) const LOST_AND_FOUND: &str = "lost+found";
+const LOST_AND_FOUND: &str = "lost+found";
 
 /// The subdirectory of the log's directory that holds fragments. It stays in use when the log is set aside.
 pub(crate) const FRAGMENTS: &str = "fragments";

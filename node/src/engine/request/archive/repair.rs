@@ -61,14 +61,15 @@ fn end(turn: &mut Turn<'_>, response: Response) -> Progress {
     Progress::Done
 }
 
-/// Adds the repair of archived contents to that of their key, which has the same owners. Lost ones are reported like a lost large value.
+/// Adds the repair of archived contents to that of their key, which has the same owners. Lost ones are reported like a large value without
+/// parts.
 fn add(done: &mut RepairDone, dot: Dot, contents: &RepairDone) {
     let lacks_contents = |owner: &RepairedOwner| {
         matches!(owner.before, Some(RepairHolding::Nothing | RepairHolding::Damaged))
             && owner.cause.is_none_or(|cause| cause == OwnerCause::Damaged)
     };
     if contents.owners.iter().all(lacks_contents) {
-        let lost = RepairedValue { dot, parts: 1, lacking: 1, unreadable: 1, silent: Vec::new() };
+        let lost = RepairedValue { dot, parts: 0, lacking: 1, unreadable: 1, silent: Vec::new() };
         done.large.get_or_insert_default().push(lost);
         return;
     }
