@@ -131,7 +131,8 @@ impl Sweep<'_> {
 
     async fn expire(&self, KeyVersions { key, versions }: KeyVersions) -> S3Result<()> {
         let Some(name) = object::name(&key) else { return Ok(()) };
-        let (rules, keys) = (self.rules().await?, &self.bucket.keys);
+        let keys = &self.bucket.keys;
+        let mut rules = self.rules().await?;
         for (age, listed) in versions.iter().enumerate().rev() {
             if !self.is_due(&rules, name, &versions, age) {
                 continue;
@@ -140,6 +141,8 @@ impl Sweep<'_> {
             let read = keys.versions(key.to_bytes(), None).await.map_err(translate)?;
             let (latest, revision) = (read.answer.versions, listed.revision());
             let age = latest.iter().position(|it| it.revision() == revision);
+            // A long history takes a while, and its rule may be removed meanwhile.
+            rules = self.rules().await?;
             if !age.is_some_and(|age| self.is_due(&rules, name, &latest, age)) {
                 continue;
             }

@@ -338,6 +338,33 @@ def test_a_checksum_type_is_read_in_any_case(s3, at):
     assert done["ChecksumType"] == "FULL_OBJECT"
 
 
+def test_a_put_that_names_an_algorithm_needs_its_checksum(site, s3, bucket, at):
+    s3.put_object(**at, Body=b"old")
+    upload = s3.create_multipart_upload(**at)["UploadId"]
+    for query in "", f"?partNumber=1&uploadId={upload}":
+        answer = raw(site, s3, "PUT", f"/{bucket}/key{query}", "new", {"x-amz-sdk-checksum-algorithm": "CRC32"})
+        assert answer.status == 400
+    assert s3.get_object(**at)["Body"].read() == b"old"
+    canned = {"x-amz-sdk-checksum-algorithm": "CRC32", "x-amz-acl": "private"}
+    assert raw(site, s3, "PUT", f"/{bucket}/key?acl", "", canned).status == 200
+    # A presigned URL covers the algorithm's header, and admits no checksum beside it.
+    url = s3.generate_presigned_url("put_object", at | {"ChecksumAlgorithm": "SHA256"})
+    assert end(begin(url, {"x-amz-sdk-checksum-algorithm": "SHA256"}, 3), b"new") == 200
+
+
+def test_a_checksum_that_would_not_be_verified_is_refused(site, s3, bucket, at):
+    s3.put_object(**at, Body=b"old")
+    other = hashlib.sha256(b"other")
+    assert raw(site, s3, "PUT", f"/{bucket}/key?X-Amz-Content-Sha256={other.hexdigest()}", "new").status == 400
+    keys = "<Delete><Object><Key>key</Key></Object></Delete>"
+    assert raw(site, s3, "POST", f"/{bucket}?delete", keys, {"x-amz-sdk-checksum-algorithm": "CRC32"}).status == 400
+    headers = {"x-amz-content-sha256": base64.b64encode(other.digest()).decode()}
+    request = AWSRequest("PUT", f"{s3.meta.endpoint_url}/{bucket}/key", headers)
+    HmacV1Auth(Credentials(site.key["access_key"], site.key["secret_key"])).add_auth(request)
+    assert end(begin(request.url, dict(request.headers), 3), b"new") == "InvalidArgument"
+    assert s3.get_object(**at)["Body"].read() == b"old"
+
+
 def test_a_checksum_in_an_http_trailer_is_refused(site, s3, bucket):
     assert raw(site, s3, "PUT", f"/{bucket}/key", "new", {"trailer": "x-amz-checksum-crc32"}).status == 501
 

@@ -228,6 +228,32 @@ def test_a_sweep_spares_the_objects_whose_tag_is_removed_after_its_listing(site,
     assert len(set(spared) - set(left)) <= len(spared) // 2
 
 
+def test_a_sweep_stops_within_a_history_when_its_rule_is_removed():
+    with Site() as site:
+        s3 = client(site.cluster(1).gateway()["endpoint"], site.key)
+        s3.create_bucket(Bucket="docs")
+        s3.put_bucket_versioning(Bucket="docs", VersioningConfiguration={"Status": "Enabled"})
+        for _ in range(60):
+            s3.put_object(Bucket="docs", Key="plan", Body=b"v")
+        rule = {"Status": "Enabled", "Filter": {}, "NoncurrentVersionExpiration": {"NoncurrentDays": 1}}
+        s3.put_bucket_lifecycle_configuration(Bucket="docs", LifecycleConfiguration={"Rules": [rule]})
+
+        def count():
+            return len(s3.list_object_versions(Bucket="docs")["Versions"])
+
+        # Slow syncs make the whole history take half a minute. Meanwhile all its versions become due.
+        site.impair_only_node(sync_ms=250)
+        time.sleep(3)
+        site.gateway("--lifecycle-day", "1s")
+        until(lambda: code(count) is None and count() < 60)
+        s3.delete_bucket_lifecycle(Bucket="docs")
+        counts = [count()]
+        while counts[-2:] != [counts[-1]] * 2:
+            time.sleep(2)
+            counts.append(count())
+        assert counts[-1] > 1
+
+
 def test_odd_keys_stay_text(site, s3, bucket):
     odd = [
         "../x",

@@ -45,16 +45,21 @@ struct AnnouncedSha256 {
 }
 
 impl AnnouncedSha256 {
-    fn of(request: &HttpRequest) -> Option<AnnouncedSha256> {
+    fn of(request: &HttpRequest) -> S3Result<Option<AnnouncedSha256>> {
         let headers = request.headers();
         let is_signed = header(headers, "authorization").is_some_and(|it| it.starts_with("AWS4-"));
-        let hex = header(headers, "x-amz-content-sha256")?.to_ascii_lowercase();
-        let is_hash = hex.len() == 64 && hex.bytes().all(|it| it.is_ascii_hexdigit());
-        (is_hash && !request.method().is_safe()).then(|| AnnouncedSha256 {
-            hex,
-            is_signed,
-            hasher: Sha256::new(),
-        })
+        let value = header(headers, "x-amz-content-sha256").filter(|_| !request.method().is_safe());
+        let Some(value) = value else { return Ok(None) };
+        if value.len() == 64 && value.bytes().all(|it| it.is_ascii_hexdigit()) {
+            let hex = value.to_ascii_lowercase();
+            return Ok(Some(AnnouncedSha256 { hex, is_signed, hasher: Sha256::new() }));
+        }
+        require!(
+            is_signed || value == "UNSIGNED-PAYLOAD" || value.starts_with("STREAMING-"),
+            InvalidArgument,
+            "x-amz-content-sha256 must be 64 hex digits, or UNSIGNED-PAYLOAD."
+        );
+        Ok(None)
     }
 
     fn check(self) -> S3Result<()> {
@@ -72,7 +77,7 @@ pub(super) fn guard(
     request: &mut HttpRequest,
     tracked: &Tracked,
 ) -> S3Result<()> {
-    let announced = AnnouncedSha256::of(request);
+    let announced = AnnouncedSha256::of(request)?;
     if tracked.lock().length == Some(0) {
         return announced.map_or(Ok(()), AnnouncedSha256::check);
     }

@@ -78,6 +78,8 @@ const FLAG_VALUES: [&str; 4] = ["", "1", "true", "null"];
 const VERSION_HEADER: &str = "x-amz-version-id";
 const NAME_THE_VERSION: &str = "Name the version in the query parameter versionId.";
 
+const SDK_ALGORITHM: &str = "x-amz-sdk-checksum-algorithm";
+
 /// Some clients send the `Content-MD5` of every request's body.
 const MD5_OF_NO_BYTES: &str = "1B2M2Y8AsgTpgAmY7PhCfg==";
 
@@ -145,6 +147,7 @@ pub(super) fn check_request(request: &mut HttpRequest) -> S3Result<()> {
     let uri = request.uri().clone();
     let query = query(&uri)?;
     let is_read = request.method().is_safe();
+    let is_put = request.method() == Method::PUT;
     let headers = request.headers_mut();
     let is_presigned = query.contains_key("X-Amz-Signature") || query.contains_key("Signature");
     // `s3s` treats these as absent, so it would read the request differently from this module.
@@ -201,6 +204,12 @@ pub(super) fn check_request(request: &mut HttpRequest) -> S3Result<()> {
         }
         None => {}
     }
+    let is_unchecked_delete = query.contains_key("delete") && !headers.contains_key("content-md5");
+    // Java's CRT client names an algorithm for a canned ACL, which has no body.
+    let is_canned_acl = query.contains_key("acl") && headers.contains_key("x-amz-acl");
+    if (is_put && !is_canned_acl || is_unchecked_delete) && !is_presigned {
+        check_has_checksum(headers)?;
+    }
     if is_presigned {
         add_query_headers(&query, headers)
     } else if is_read {
@@ -210,13 +219,27 @@ pub(super) fn check_request(request: &mut HttpRequest) -> S3Result<()> {
     }
 }
 
+/// A client that names an algorithm expects its body to be verified. Only a presigned URL names one before the body is known.
+fn check_has_checksum(headers: &HeaderMap) -> S3Result<()> {
+    if !headers.contains_key(SDK_ALGORITHM) || headers.contains_key("x-amz-copy-source") {
+        return Ok(());
+    }
+    require!(
+        headers.contains_key("x-amz-trailer") || Checksum::announced(headers)?.is_some(),
+        InvalidRequest,
+        "{SDK_ALGORITHM} needs the checksum too, in an x-amz-checksum header or a trailer."
+    );
+    Ok(())
+}
+
 /// Only a presigned request may have its headers in its query. Any other write would silently lose a checksum or a condition.
 fn check_no_query_headers(query: &Query<'_>, headers: &HeaderMap) -> S3Result<()> {
     for (name, value) in query {
         let lowercase = name.to_ascii_lowercase();
         require!(lowercase != VERSION_HEADER, InvalidArgument, "{NAME_THE_VERSION}");
         let is_header = lowercase.starts_with("x-amz-") || lowercase == "content-md5";
-        if is_header && !SIGNATURE_PARAMETERS.contains(&name.as_ref()) {
+        let is_of_signature = SIGNATURE_PARAMETERS.contains(&name.as_ref());
+        if is_header && !is_of_signature || lowercase == "x-amz-content-sha256" {
             require!(
                 header(headers, &lowercase) == Some(value),
                 InvalidArgument,
@@ -292,8 +315,7 @@ fn check_date(date: Option<&str>) -> S3Result<()> {
 
 /// Some SDKs move a presigned request's headers into its query.
 fn add_query_headers(query: &Query<'_>, headers: &mut HeaderMap) -> S3Result<()> {
-    let has_algorithm =
-        query.keys().any(|it| it.eq_ignore_ascii_case("x-amz-sdk-checksum-algorithm"));
+    let has_algorithm = query.keys().any(|it| it.eq_ignore_ascii_case(SDK_ALGORITHM));
     for (name, value) in query {
         let lowercase = name.to_ascii_lowercase();
         // Many HTTP clients add a type of their own, which is no contradiction.
