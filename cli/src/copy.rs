@@ -9,12 +9,12 @@ mod buckets;
 mod directory;
 mod disks;
 pub(crate) mod export;
+mod followed_nodes;
 pub(crate) mod import;
 pub(crate) mod line;
 pub(crate) mod mirror;
 mod planted;
 mod scan;
-mod target_nodes;
 pub(crate) mod write;
 
 use std::collections::BTreeSet;
@@ -22,8 +22,7 @@ use std::time::Duration;
 
 use kvorum_client::Client;
 
-use crate::connect::reports::{nodes_with_unseen_writes, statuses};
-use crate::terminal::output::Output;
+use crate::connect::reports::statuses;
 
 /// How long a warning waits for a node's status.
 const STATUS_PATIENCE: Duration = Duration::from_secs(2);
@@ -48,11 +47,4 @@ async fn is_same_cluster(client: &Client, earlier: &BTreeSet<String>) -> bool {
     let mut departed =
         answers.iter().flat_map(|(_, status)| status).flat_map(|status| &status.departed);
     departed.any(|departed| earlier.contains(&disks::name_of(departed.node)))
-}
-
-/// An export has only the values that it can read.
-async fn warn_of_missed_writes(source: &Client, output: Output) {
-    for node in nodes_with_unseen_writes(source, &statuses(source, STATUS_PATIENCE).await) {
-        output.warn(&format!("{node}. Writes that it has not passed on may be missing."));
-    }
 }

@@ -760,10 +760,24 @@ def test_a_restore_does_not_delete_its_own_repository(cluster):
     s3.create_bucket(Bucket="backups")
     site.environment |= site.aws(s3)
     assert b"of the same cluster" in site.run(KV, "backup", "create", "s3://backups/kv").stderr
-    words = "restore", "s3://backups/kv", "--existing", "replace", "--delete"
-    site.kv(*words, exits=5)
-    site.kv(*words, "--bucket", "default")
+    for options in ["replace"], ["replace", "--delete"], ["keep", "--delete"]:
+        words = "restore", "s3://backups/kv", "--existing", *options
+        site.kv(*words, exits=5)
+        site.kv(*words, "--bucket", "default")
     site.kv("backup", "verify", "s3://backups/kv")
+
+
+def test_a_restore_finds_its_repository_under_a_leading_slash(cluster):
+    site = cluster(1)
+    site.kv("bucket", "create", "backups", "--rule", "consensus")
+    manifest = "kv/manifests/1"
+    site.kv("put", f"/{manifest}", "x", "-b", "backups")
+    store = cluster(1)
+    s3 = store.s3()
+    s3.create_bucket(Bucket="backups")
+    site.environment |= store.aws(s3)
+    assert b"of the same cluster" in site.run(KV, "backup", "create", "s3://backups/kv").stderr
+    site.kv("restore", "s3://backups/kv", "--existing", "replace", "--delete", exits=5)
 
 
 def test_a_restore_that_keeps_names_the_configuration_that_it_leaves_out(cluster):
@@ -1616,19 +1630,43 @@ def test_a_backup_of_2c35ca4_is_restored_although_it_has_missed_that_versioning_
     assert site.history("plan", "docs") == [b"one", b"two"]
 
 
-@pytest.mark.parametrize(("deleted", "kept"), [([], [2]), (["b"], [1, 2])])
-def test_a_prune_keeps_a_backup_from_before_the_upgrade_if_keys_are_missing(cluster, deleted, kept):
-    site = cluster(1)
-    site.load("default", ["a", "b", "c"])
-    site.kv("backup", "create", "repo")
-    file = site.dir / "repo/manifests/1"
+def remove_disks(file):
+    """Makes a manifest like one of release 2c35ca4."""
     old_frame, checksum_header = file.read_bytes()[:-24], file.read_bytes()[-24:-16]
     manifest = json.loads(zstandard.decompress(old_frame))
     del manifest["disks"]
     frame = zstandard.compress(json.dumps(manifest).encode())
     file.write_bytes(frame + checksum_header + hash16(frame))
-    for key in deleted:
-        site.kv("delete", key)
+
+
+@pytest.mark.parametrize(("replaced", "kept"), [([], [3]), (["n1"], [1, 2, 3])])
+def test_a_backup_by_an_earlier_release_does_not_hide_a_loss(cluster, replaced, kept):
+    site = cluster(3)
+    site.load("default", ["a", "b", "c"])
+    site.kv("backup", "create", "repo")
+    site.replace_disks(replaced)
+    site.eventually("status")
+    site.kv("backup", "create", "repo", "--full")
+    remove_disks(site.dir / "repo/manifests/2")
+    assert site.doc("backup", "prune", "repo", "--keep-full", 1)["kept"] == [1, 2]
+    site.kv("backup", "create", "repo", "--full")
+    assert site.doc("backup", "prune", "repo", "--keep-full", 1)["kept"] == kept
+
+
+@pytest.mark.parametrize(("change", "kept"), [("put", [2]), ("delete", [1, 2]), ("rollback", [1, 2])])
+def test_a_prune_keeps_a_backup_from_before_the_upgrade_if_keys_are_missing_or_older(cluster, change, kept):
+    site = cluster(1)
+    site.kv("bucket", "create", "docs", "--rule", "consensus", "--versioning", "enabled")
+    revisions = [site.kv("put", "plan", value, "-b", "docs").decode().strip() for value in ("old", "new")]
+    commands = {
+        "put": "put b changed",
+        "delete": "delete b",
+        "rollback": f"versions delete plan -b docs --revision {revisions[1]}",
+    }
+    site.load("default", ["a", "b", "c"])
+    site.kv("backup", "create", "repo")
+    remove_disks(site.dir / "repo/manifests/1")
+    site.kv(*commands[change].split())
     site.kv("backup", "create", "repo", "--full")
     assert site.doc("backup", "prune", "repo", "--keep-full", 1)["kept"] == kept
 
@@ -1735,3 +1773,94 @@ def test_a_killed_replace_leaves_no_key_absent(cluster, rule):
     assert len(site.export("-b", "merged")) == len(old)
     site.kv("import", "old.jsonl", "--existing", "replace")
     assert site.export("-b", "merged") == old
+
+
+def test_simultaneous_small_exports_keep_the_older_one(cluster):
+    site = cluster(1)
+    site.load("default", range(100, 400))
+    site.kv("export", "whole")
+    whole = (site.dir / "whole").read_bytes()
+    for turn in range(20):
+        (site.dir / f"{turn}.jsonl").write_bytes(whole)
+        exports = [site.spawn(KV, "export", f"{turn}.jsonl", "--prefix", 100) for _ in range(4)]
+        assert [export.wait() for export in exports] == [0] * 4
+        assert whole in [file.read_bytes() for file in site.dir.glob(f"{turn}.jsonl.older-*")]
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="only root can give a file away")
+def test_an_export_that_keeps_the_older_file_keeps_its_owner(cluster):
+    site = cluster(1)
+    site.load("default", range(100, 400))
+    site.kv("export", "all")
+    file = site.dir / "all"
+    whole = file.read_bytes()
+    os.chown(file, 5001, 5000)
+    file.chmod(0o660)
+    site.run("setpriv", "--groups", 5000, "--bounding-set", "-chown", KV, "export", "all", "--prefix", 100)
+    assert (file.stat().st_uid, file.stat().st_gid, file.stat().st_mode & 0o777) == (5001, 5000, 0o660)
+    older = site.dir / "all.older-1"
+    assert (older.stat().st_gid, older.stat().st_mode & 0o777) == (5000, 0o660)
+    assert older.read_bytes() == whole != file.read_bytes()
+
+
+def test_an_export_goes_to_the_pipe_of_another_process(cluster):
+    site = cluster(1)
+    site.kv("put", "greeting", "hello")
+    reader, writer = os.pipe()
+    with os.fdopen(reader, "rb") as pipe, os.fdopen(writer, "wb"):
+        site.kv("export", Path("/proc", str(os.getpid()), "fd", str(writer)))
+        assert b"greeting" in pipe.read1()
+
+
+def test_a_prune_does_not_count_a_backup_whose_file_was_cut_short(cluster):
+    site = cluster(1)
+    site.load("default", range(200))
+    for _ in range(3):
+        site.kv("backup", "create", "repo", "--full")
+    file = next(site.dir.glob("repo/2/*/data-*"))
+    os.truncate(file, file.stat().st_size // 2)
+    assert site.doc("backup", "prune", "repo", "--keep-full", 2)["kept"] == [1, 2, 3]
+
+
+def test_the_first_backup_after_an_upgrade_may_have_recorded_a_loss(cluster):
+    site = cluster(1)
+    site.load("default", ["a", "b", "c"])
+    site.kv("backup", "create", "repo")
+    remove_disks(site.dir / "repo/manifests/1")
+    site.kv("delete", "b")
+    for _ in range(2):
+        site.kv("backup", "create", "repo", "--full")
+    accepted = site.run(KV, "backup", "prune", "repo", "--keep-full", 3, "--accept-loss")
+    assert "needs --accept-loss again" in " ".join(accepted.stderr.decode().split())
+    os.truncate(site.dir / "repo/manifests/2", 10)
+    site.kv("backup", "prune", "repo", "--keep-full", 1, exits=7)
+    assert (site.dir / "repo/1").exists()
+
+
+def test_an_export_in_place_waits_for_another_writer(cluster):
+    site = cluster(1)
+    site.kv("put", "greeting", "hello")
+    file = site.dir / "all"
+    file.write_bytes(b"old")
+    os.link(file, site.dir / "link")
+    with file.open("ab") as other:
+        fcntl.lockf(other, fcntl.LOCK_EX)
+        export = site.spawn(KV, "export", "all")
+        until(lambda: f"-> POSIX ADVISORY WRITE {export.pid} " in " ".join(Path("/proc/locks").read_text().split()))
+        assert file.stat().st_size == 3
+    assert export.wait() == 0
+    assert b"greeting" in (site.dir / "link").read_bytes()
+
+
+def test_an_empty_export_keeps_a_shorter_file_with_keys(cluster):
+    site = cluster(1)
+    site.kv("put", "k", "v")
+    site.kv("export", "all")
+    older = (site.dir / "all").read_bytes()
+    site.kv("delete", "k")
+    for number in range(5):
+        site.kv("bucket", "create", f"a-bucket-with-a-long-name-{number}")
+    for _ in range(2):
+        site.kv("export", "all")
+    assert (site.dir / "all").stat().st_size > len(older)
+    assert [file.read_bytes() for file in site.dir.glob("all.older-*")] == [older]

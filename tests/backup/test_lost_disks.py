@@ -2,10 +2,13 @@
 
 import os
 import signal
+import subprocess
+import time
+from pathlib import Path
 
 import pytest
 from deployment import free_ports
-from harness import KV, code, raw, until
+from harness import KV, code, metrics, raw, until
 
 
 def test_two_new_disks_do_not_deny_an_object(cluster):
@@ -39,18 +42,196 @@ def test_the_advice_to_restore_lost_keys_names_the_cluster(cluster):
     assert f"my repo' --backup 1 --existing keep --endpoint {endpoint}" in " ".join(warning.split())
 
 
+def test_a_backup_remembers_the_disk_of_a_node_that_answered_late(cluster):
+    site = cluster(3)
+    site.kv("bucket", "create", "single", "--n", 1)
+    site.eventually("status")
+    site.load("single", range(60))
+    os.kill(site.nodes["n3"]["pid"], signal.SIGSTOP)
+    backup = site.spawn(KV, "backup", "create", "repo")
+    try:
+        until(lambda: "only in the next backup" in " ".join((site.dir / "log").read_text().split()))
+    finally:
+        os.kill(site.nodes["n3"]["pid"], signal.SIGCONT)
+    assert backup.wait() == 0
+    site.replace_disks(["n3"])
+    site.eventually("status")
+    site.kv("backup", "create", "repo", "--full")
+    assert site.doc("backup", "prune", "repo", "--keep-full", 1)["kept"] == [1, 2]
+
+
+def test_an_import_notices_the_lost_disk_of_a_node_that_answered_late(cluster):
+    site = cluster(3)
+    site.kv("bucket", "create", "single", "--n", 1)
+    site.eventually("status")
+    os.kill(site.nodes["n3"]["pid"], signal.SIGSTOP)
+    importing = site.spawn(KV, "import", "-b", "single", stdin=subprocess.PIPE)
+    try:
+        importing.stdin.write(b"key,value\n")
+        importing.stdin.flush()
+        until(lambda: "not taken into account" in " ".join((site.dir / "log").read_text().split()))
+    finally:
+        os.kill(site.nodes["n3"]["pid"], signal.SIGCONT)
+    site.eventually("status")
+    importing.stdin.write("".join(f"{key},v\n" for key in range(61)).encode())
+    importing.stdin.flush()
+    until(lambda: len(site.kv("ls", "-b", "single").split()) >= 60)
+    # The import reads the disks every two seconds.
+    time.sleep(6)
+    site.replace_disks(["n3"])
+    site.eventually("status")
+    importing.stdin.close()
+    assert importing.wait() == 6
+
+
+def test_a_single_overwrite_does_not_accept_a_loss_while_it_waits(cluster):
+    source, target = cluster(3), cluster(1)
+    source.kv("bucket", "create", "single", "--n", 1)
+    source.eventually("status")
+    source.load("single", range(60))
+    words = "mirror", *target.as_target(), "--once"
+    source.kv(*words)
+    source.kill(["n1", "n2"])
+    mirror = source.spawn(KV, *words, "--overwrite")
+    # Without a majority it prints nothing. It reads the disks right after it has locked its state.
+    until(lambda: f" {mirror.pid} " in Path("/proc/locks").read_text())
+    time.sleep(3)
+    source.wipe("n1")
+    for name in "n1", "n2":
+        source.start_by_hand(name)
+    assert mirror.wait() != 0
+    assert len(target.values()) == 60
+
+
+def test_a_fail_back_does_not_accept_a_loss_while_it_waits(cluster):
+    source, target = cluster(3), cluster(3)
+    for site in source, target:
+        site.kv("bucket", "create", "single", "--n", 1)
+        site.eventually("status")
+        site.load("single", range(45))
+    options = target.as_target()
+    target.kill(["n2", "n3"])
+    # The mirror warns once the remaining node has noticed that, and after it has read the source's disks.
+    survivor = f"http://127.0.0.1:{target.nodes['n1']['admin_port']}"
+    until(lambda: not any(up for name, up in metrics(survivor).items() if name.startswith("kvorum_peer_up")))
+    mirror = source.spawn(KV, "mirror", *options, "--overwrite")
+    until(lambda: "may escape --overwrite" in " ".join((source.dir / "log").read_text().split()))
+    source.replace_disks(["n1"])
+    for name in "n2", "n3":
+        target.start_node(name)
+    until(lambda: "the target keeps" in (source.dir / "log").read_text() or mirror.poll() is not None)
+    target.eventually("status")
+    assert len(source.values()) < len(target.values()) == 45
+
+
+def test_an_export_notices_a_loss_while_it_runs(cluster):
+    site = cluster(3)
+    site.kv("bucket", "create", "single", "--n", 1)
+    site.eventually("status")
+    site.load("single", range(45))
+    # These keys come first, and fill the pipe and the queue before it.
+    site.load("default", range(300), "x" * 10_000)
+    export = site.spawn(KV, "export", "--timeout", "30s", stdout=subprocess.PIPE)
+    export.stdout.readline()
+    site.replace_disks(["n1"])
+    site.eventually("status")
+    last_line = export.stdout.readlines()[-1]
+    assert export.wait() == 6
+    assert b'"key"' in last_line
+    assert "export to a new file" in " ".join((site.dir / "log").read_text().split())
+
+
+def test_a_run_whose_token_hides_a_bucket_does_not_forget_its_disks(cluster):
+    source, target = cluster(3), cluster(1)
+    source.kv("bucket", "create", "single", "--n", 1)
+    source.eventually("status")
+    source.load("single", range(60))
+    mirror = "mirror", *target.as_target(), "--once"
+    source.kv(*mirror)
+    (source.dir / "narrow").write_bytes(source.kv("auth", "create", "narrow", "--bucket", "default:read"))
+    source.await_token("narrow")
+    source.kv(*mirror, "--token-file", "narrow")
+    source.replace_disks(["n1"])
+    source.eventually("status")
+    source.kv(*mirror, exits=7)
+    assert len(target.values()) == 60
+
+
+def test_more_copies_after_a_loss_do_not_accept_it(cluster):
+    source, target = cluster(3), cluster(1)
+    source.kv("bucket", "create", "single", "--n", 1)
+    source.kv("bucket", "create", "fast", "-w", 1)
+    source.eventually("status")
+    source.load("single", range(5))
+    source.load("fast", range(30))
+    mirror = "mirror", *target.as_target(), "--once"
+    source.kv(*mirror)
+    source.replace_disks(["n1"])
+    source.eventually("status")
+    source.kv("delete", "1", "-b", "fast")
+    source.kv("bucket", "set", "fast", "-w", 2)
+    source.kv("bucket", "delete", "single", "--force", "--yes")
+    source.kv("bucket", "create", "single")
+    source.kv("put", "new", "x", "-b", "single")
+    source.kv(*mirror, exits=7)
+    assert [len(target.values("-b", name)) for name in ("single", "fast")] == [5, 30]
+    source.kv(*mirror, "--overwrite")
+    assert target.values() == source.values()
+
+
 def test_a_mirror_that_overwrites_does_not_copy_a_later_loss(cluster):
     source, target = cluster(3), cluster(1)
     source.kv("bucket", "create", "single", "--n", 1)
     source.eventually("status")
     source.load("single", range(60))
-    mirror = source.spawn(KV, "mirror", *target.as_target(), "--overwrite")
+    options = *target.as_target(), "--overwrite"
+    mirror = source.spawn(KV, "mirror", *options)
     until(lambda: target.values() == source.values())
     source.replace_disks(["n1"])
     source.eventually("status")
     mirror.terminate()
-    assert mirror.wait() in (6, 7)
+    assert mirror.wait() == 6
+    restarted = source.start("mirror", *options)["process"]
+    restarted.terminate()
+    assert restarted.wait() == 6
     assert len(source.values()) < len(target.values()) == 60
+
+
+def test_a_mirror_that_overwrites_does_not_trust_a_node_that_was_down_at_its_start(cluster):
+    source, target = cluster(3), cluster(1)
+    for site in source, target:
+        site.kv("bucket", "create", "single", "--n", 1)
+        site.eventually("status")
+        site.load("single", range(60))
+    source.kill(["n1"])
+    mirror = source.start("mirror", *target.as_target(), "--overwrite")["process"]
+    until(lambda: "its disk counts as replaced" in " ".join((source.dir / "log").read_text().split()))
+    source.wipe("n1")
+    source.start_node("n1")
+    source.eventually("status")
+    mirror.terminate()
+    assert mirror.wait() == 6
+    assert len(source.values()) < len(target.values()) == 60
+
+
+def test_a_lost_bucket_that_returns_with_another_rule_is_reported_as_a_loss(cluster):
+    source, target = cluster(3), cluster(1)
+    mirror = "mirror", *target.as_target(), "--once"
+    source.kill(["n3"])
+    source.kv("bucket", "create", "orders")
+    source.load("orders", range(20))
+    source.run(KV, *mirror[:5], "--once", "--timeout", "1s", exits=None)
+    assert len(target.values()) == 20
+    source.kill(["n1", "n2"])
+    for name in "n1", "n2":
+        source.wipe(name, metadata=True)
+    source.start_node("n3")
+    for name in "n1", "n2":
+        source.start_by_hand(name)
+    source.eventually("status")
+    source.kv("bucket", "create", "orders", "--rule", "consensus")
+    assert b"the target keeps bucket orders" in source.run(KV, *mirror, exits=7).stderr
+    assert len(target.values()) == 20
 
 
 def test_an_overwrite_that_fails_does_not_accept_a_loss(cluster):

@@ -86,6 +86,7 @@ def test_a_damaged_state_and_a_revoked_target_token_are_named(cluster):
     source.run(*mirror)
     (source.dir / "mirror-state/members.json").write_text("")
     assert b"members.json is damaged" in source.run(*mirror, exits=5).stderr
+    assert b"--once --overwrite" in source.run(*mirror[:-1], "--overwrite", exits=5).stderr
     target.kv("auth", "revoke", "mirror")
     advice = source.run(*mirror, exits=5).stderr
     assert b"--to-token-file" in advice
@@ -689,6 +690,8 @@ def test_a_value_that_both_clusters_have_lost_is_reported(cluster):
     for file in west.dir.glob("cluster/*/log/fragments/*"):
         file.unlink()
     west.kv("repair", "key", "film", exits=7)
+    # The node reports the value as lost only after it has checked it itself.
+    until(lambda: b"film" in west.run(KV, "repair", "ls", exits=None).stdout)
     east.kv("mirror", *to, "--once", exits=7)
     # Without its saved pairs, the scan reads the key after the attempt to replace it.
     (east.dir / "mirror-state/default.pairs").write_bytes(b"")
@@ -1146,3 +1149,84 @@ def test_a_single_run_copies_old_delete_markers_whose_keys_change_during_its_sca
         source.delete_objects(Bucket="docs", Delete={"Objects": markers})
     assert run.wait(120) == 0
     assert newest_markers(target) == newest_markers(source)
+
+
+def test_the_first_run_after_an_upgrade_keeps_the_keys_that_the_source_lacks(cluster):
+    east, west = cluster(1), cluster(1)
+    to = west.as_target()
+    east.load("default", ["gone", "live", "same", "stays", "changed"])
+    east.kv("bucket", "create", "docs", "--rule", "consensus", "--versioning", "enabled")
+    revisions = [east.kv("put", "plan", value, "-b", "docs").decode().strip() for value in ("old", "new")]
+    draft = east.kv("put", "draft", "new", "-b", "docs").decode().strip()
+    east.kv("mirror", *to, "--once")
+    east.kv("versions", "delete", "plan", "-b", "docs", "--revision", revisions[1])
+    east.kv("versions", "delete", "draft", "-b", "docs", "--revision", draft)
+    # Release 2c35ca4 has none of these files.
+    for file in (east.dir / "mirror-state").iterdir():
+        if file.suffix in (".disks", ".catalog-disks", ".target-disks"):
+            file.unlink()
+    east.kv("delete", "gone")
+    east.kv("put", "changed", "new")
+    for _ in range(2):
+        assert b"the target keeps gone of bucket default" in east.run(KV, "mirror", *to, "--once", exits=7).stderr
+        west.kv("get", "gone")
+    assert west.kv("get", "changed") == west.kv("get", "plan", "-b", "docs") == b"new"
+
+    mirror = east.start("mirror", *to, "--admin", "127.0.0.1:0")
+    until(lambda: metrics(mirror["admin"])["kvorum_mirror_scans_total"] >= 2)
+    # The nodes report these keys, although their values do not change.
+    for key in "plan", "draft":
+        east.kv("put", key, "refused", "-b", "docs", "--if-revision", 999, exits=4)
+    east.kv("delete", "live")
+    until(lambda: b"live" not in west.kv("ls"))
+    assert stop(mirror) == 6
+    assert stop(east.start("mirror", *to, "--overwrite")) == 6
+    west.kv("get", "gone")
+    assert west.kv("get", "plan", "-b", "docs") == west.kv("get", "draft", "-b", "docs") == b"new"
+
+    east.kv("mirror", *to, "--once", "--overwrite")
+    assert west.export() == east.export()
+    east.kv("delete", "same")
+    assert east.doc("mirror", *to, "--once")["deleted"] == 1
+
+
+def test_the_first_run_after_an_upgrade_keeps_settings_that_differ(cluster):
+    east, west = cluster(1), cluster(1)
+    to = west.as_target()
+    east.kv("bucket", "create", "logs", "--ttl", "300d")
+    east.kv("bucket", "create", "empty")
+    east.kv("put", "today", "x", "-b", "logs")
+    east.kv("mirror", *to, "--once")
+    east.kv("bucket", "delete", "empty")
+    for file in (east.dir / "mirror-state").glob("*disks"):
+        file.unlink()
+    east.kv("bucket", "set", "logs", "--ttl", "1d")
+    for _ in range(2):
+        assert b"keeps bucket logs" in east.run(KV, "mirror", *to, "--once", exits=7).stderr
+    east.kv("mirror", *to, "--once", "--overwrite")
+    east.kv("bucket", "set", "logs", "--ttl", "2d")
+    east.kv("bucket", "create", "empty", "--ttl", "2d")
+    east.kv("mirror", *to, "--once")
+
+    east.replace_disks(["n1"])
+    east.eventually("status")
+    east.kv("bucket", "set", "logs", "--ttl", "1h")
+    (east.dir / "mirror-state/logs.catalog-disks").unlink()
+    assert b"keeps bucket logs" in east.run(KV, "mirror", *to, "--once", exits=None).stderr
+
+
+def test_a_mirror_that_ran_during_an_upgrade_keeps_the_keys_that_the_source_lacks(cluster):
+    east, west = cluster(1), cluster(1)
+    to = west.as_target()
+    east.load("default", ["a", "b", "c"])
+    east.kv("mirror", *to, "--once")
+    file = east.dir / "mirror-state/default.disks"
+    complete = json.loads(file.read_text())
+    assert "is_partial" not in complete
+    # The mirror saves this while a node of an earlier release reports no disk.
+    file.write_text(json.dumps(complete | {"is_partial": True}))
+    east.kv("delete", "a")
+    east.kv("mirror", *to, "--once", exits=7)
+    east.kv("put", "a", "back")
+    east.kv("mirror", *to, "--once")
+    assert json.loads(file.read_text()) == complete

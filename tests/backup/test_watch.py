@@ -130,7 +130,7 @@ def test_a_second_watch_on_one_state_is_refused(cluster):
 def test_a_closed_output_takes_no_events_and_no_export(cluster):
     site = cluster(1)
     site.kv("put", "dark", "on")
-    for command in "watch --once --state state", "export", "export /dev/stdout":
+    for command in "watch --once --state state", "export", "export /dev/stdout", "export /dev/fd/1":
         site.run("sh", "-c", f'"$0" {command} >&-', KV, exits=6)
     for command in "watch --once --state state", "export", "get dark":
         site.run("sh", "-c", f'"$0" {command} 1</dev/null', KV, exits=6)

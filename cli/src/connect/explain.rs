@@ -300,6 +300,9 @@ fn unavailable_advice(causes: &[OwnerFailure]) -> &'static str {
     if causes.iter().any(|it| it.cause == OwnerCause::Damaged) {
         return "kv status shows which nodes are up. If the error persists, kv repair ls says what to do about damaged copies.";
     }
+    if causes.iter().filter(|it| it.cause == OwnerCause::Unreachable).count() > 1 {
+        return "That is the view of one node, which may itself be cut off. kv status shows which nodes are up.";
+    }
     "kv status shows which nodes are up."
 }
 

@@ -51,7 +51,9 @@ pub(super) fn refusal_of_s3_state(state: &Bucket) -> Failure {
 pub(super) async fn find(target: &Client, wanted: &Bucket) -> Outcome<Option<Bucket>> {
     let found = show(target, &wanted.name).await?;
     if let Some(found) = &found {
-        check_rule(found, wanted)?;
+        check_rule(found, wanted).map_err(|failure| {
+            failure.advise("The target is the cluster that you restore to. --into restores a bucket under another name.")
+        })?;
     }
     Ok(found)
 }
@@ -66,7 +68,9 @@ pub(super) fn check_rule(found: &Bucket, wanted: &Bucket) -> Outcome<()> {
         found.settings.rule.name(),
         wanted.settings.rule.name()
     ))
-    .advise("Delete that bucket, or choose other buckets with --bucket."))
+    .advise(
+        "Delete that bucket if you do not need its keys, or choose other buckets with --bucket.",
+    ))
 }
 
 /// R and W for a cluster of this size. Every request would fail with a quorum that a smaller cluster cannot reach.

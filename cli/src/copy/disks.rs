@@ -25,19 +25,59 @@ type DiskIds = BTreeMap<String, u64>;
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub(super) struct OwnerDisks {
     layout_version: Option<u64>,
+    /// A node of an older release has reported no disk.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    is_partial: bool,
     #[serde(flatten)]
     ids: DiskIds,
 }
 
 impl OwnerDisks {
+    /// Whether no node has reported a disk.
     pub(super) fn is_empty(&self) -> bool {
-        self.ids.is_empty()
+        self.ids.values().all(|id| *id == UNSEEN)
     }
 
-    /// Gives the nodes that have not answered their `earlier` disks, so that a replacement is noticed when they return.
+    /// The disks that an older release has failed to record.
+    pub(super) fn unrecorded() -> OwnerDisks {
+        OwnerDisks { is_partial: true, ..OwnerDisks::default() }
+    }
+
+    /// Whether a disk could be replaced without a comparison showing it, because of an older release.
+    pub(super) fn is_partial(&self) -> bool {
+        self.is_partial
+    }
+
+    pub(super) fn has_unseen_disk(&self) -> bool {
+        self.ids.values().any(|id| *id == UNSEEN)
+    }
+
+    /// Gives the nodes that had not answered their disks in another reading.
+    pub(super) fn fill_in(&mut self, other: &OwnerDisks) {
+        self.is_partial |= other.is_partial;
+        for (node, id) in self.ids.iter_mut().filter(|(_, id)| **id == UNSEEN) {
+            *id = other.ids.get(node).copied().unwrap_or(UNSEEN);
+        }
+    }
+
+    /// Stays partial if the `earlier` disks were, because a loss since then may have gone unnoticed.
+    pub(super) fn following(mut self, earlier: &OwnerDisks) -> OwnerDisks {
+        self.is_partial |= earlier.is_partial;
+        self
+    }
+
+    /// Adds the nodes that only the `current` disks have. The result is partial only if those are.
+    pub(super) fn completed_by(&self, mut current: OwnerDisks) -> OwnerDisks {
+        current.layout_version = self.layout_version.or(current.layout_version);
+        current.ids.extend(self.ids.clone());
+        current
+    }
+
+    /// Gives the nodes that have not answered their `earlier` disks, so that a replacement is noticed when they return. Without an earlier
+    /// one, any disk counts as a replacement.
     pub(super) fn with_unseen_from(mut self, earlier: &OwnerDisks) -> OwnerDisks {
         for (node, id) in self.ids.iter_mut().filter(|(_, id)| **id == UNSEEN) {
-            *id = earlier.ids.get(node).copied().unwrap_or(UNSEEN);
+            *id = first_disk(earlier.ids.get(node).copied().unwrap_or(UNSEEN));
         }
         self
     }
@@ -46,7 +86,7 @@ impl OwnerDisks {
 /// The id of a disk whose node has not answered.
 const UNSEEN: u64 = 0;
 
-/// The id of the first disk of a node that has joined without ever answering. It differs from that of any disk that the node has later.
+/// The id of a disk that may have had data before its node has ever answered. It differs from that of any disk that the node has later.
 const NEVER_SEEN: u64 = u64::MAX;
 
 /// How often a running copy reads the disks. A node that joins must be seen with its first disk.
@@ -72,6 +112,8 @@ pub(super) struct Disks {
     arrivals: BTreeMap<String, Arrival>,
     /// The disks of the other members, and of the nodes that have left in order.
     others: DiskIds,
+    /// The owners' disks in the earlier readings of this run. A node may have served reads from a new disk before it went down.
+    last_seen: DiskIds,
     /// The members that have not answered, although another node reaches them.
     silent: BTreeSet<String>,
     /// The members that no node reaches.
@@ -82,6 +124,8 @@ pub(super) struct Disks {
     machines: BTreeMap<String, String>,
     /// All members have answered, and none is being rebuilt. So every write that is left has all its copies.
     pub(super) is_settled: bool,
+    /// A node runs an older release, which reports no disk.
+    has_node_without_id: bool,
     /// No node has answered, so not even the departures are known.
     is_unreachable: bool,
 }
@@ -94,7 +138,7 @@ struct Arrival {
 }
 
 /// The fewest copies that an acknowledged write to a bucket has.
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Copies {
     count: usize,
     /// They are on different machines.
@@ -193,6 +237,7 @@ impl Disks {
             self.others.insert(name_of(departed.node), departed.store);
         }
         if status.node.store == 0 {
+            self.has_node_without_id = true;
             return;
         }
         if self.machines.contains_key(&name) {
@@ -223,6 +268,15 @@ impl Disks {
         }
     }
 
+    pub(super) fn has_absent_node(&self) -> bool {
+        !self.down.is_empty() || !self.silent.is_empty()
+    }
+
+    /// Whether all nodes that have answered run an older release.
+    pub(super) fn are_all_without_id(&self) -> bool {
+        self.has_node_without_id && self.of_owners().is_empty()
+    }
+
     /// Whether a node may have left the layout since the client's topology was fetched.
     pub(super) fn needs_current_topology(&self) -> bool {
         !self.down.is_empty() || self.machines.keys().any(|owner| !self.ids.contains_key(owner))
@@ -245,7 +299,17 @@ impl Disks {
     }
 
     pub(super) fn of_owners(&self) -> OwnerDisks {
-        OwnerDisks { layout_version: Some(self.layout_version), ids: self.ids.clone() }
+        OwnerDisks {
+            layout_version: Some(self.layout_version),
+            is_partial: self.has_node_without_id,
+            ids: self.ids.clone(),
+        }
+    }
+
+    /// Adds the disks that were `seen` earlier in this run.
+    pub(super) fn remember(&mut self, seen: &OwnerDisks) {
+        let answered = seen.ids.iter().filter(|(_, id)| **id != UNSEEN);
+        self.last_seen.extend(answered.map(|(node, id)| (node.clone(), *id)));
     }
 
     pub(super) fn loss_since(&self, earlier: &OwnerDisks, copies: Copies) -> Loss {
@@ -299,6 +363,8 @@ impl Disks {
         for (node, id) in earlier {
             if *id == UNSEEN {
                 unreliable.push(node);
+            } else if self.is_absent_with_other_disk(node, *id) {
+                gone.push(node);
             } else if self.silent.contains(node) {
                 silent.push(node);
             } else if self.down.contains(node) && self.ids.contains_key(node) {
@@ -327,6 +393,11 @@ impl Disks {
         if may_lose(&doubted) { Loss::Unknown } else { Loss::Impossible }
     }
 
+    fn is_absent_with_other_disk(&self, node: &str, earlier_id: u64) -> bool {
+        let is_absent = self.silent.contains(node) || self.down.contains(node);
+        is_absent && self.last_seen.get(node).is_some_and(|id| *id != earlier_id)
+    }
+
     /// Whether these nodes can have had all copies of a write.
     fn hold_all(&self, nodes: &[&String], copies: Copies) -> bool {
         if !copies.are_apart {
@@ -338,9 +409,14 @@ impl Disks {
 }
 
 impl Copies {
+    /// The copies of a write that was made under either of two settings.
+    pub(super) fn fewer(self, other: Copies) -> Copies {
+        Copies { count: self.count.min(other.count), are_apart: self.are_apart && other.are_apart }
+    }
+
     /// They are at most a majority, because a request may lower the bucket's W.
-    pub(super) fn of(client: &Client, settings: &BucketSettings) -> Copies {
-        let machines = machines(&client.topology().layout);
+    pub(super) fn of(disks: &Disks, settings: &BucketSettings) -> Copies {
+        let machines = &disks.machines;
         let members = machines.len();
         let n = settings.n().map_or(members, |n| members.min(n.into()));
         let majority = n / 2 + 1;
@@ -361,6 +437,10 @@ pub(super) struct LayoutHistory {
 impl LayoutHistory {
     /// Takes each reading, and adds what the earlier ones have shown.
     pub(super) fn complete(&mut self, disks: &mut Disks) {
+        if let Some((_, previous)) = &self.previous {
+            disks.last_seen = previous.last_seen.clone();
+            disks.remember(&previous.of_owners());
+        }
         if let Some((_, previous)) =
             self.previous.as_ref().filter(|(at, _)| at.elapsed() < LONGEST_GAP)
         {
@@ -397,6 +477,8 @@ impl LayoutHistory {
 
 #[cfg(test)]
 mod tests {
+    use kvorum_protocol::BucketSettings;
+
     use super::{Copies, DiskIds, Disks, LayoutHistory, Loss, OwnerDisks, UNSEEN};
 
     const TWO: Copies = Copies { count: 2, are_apart: true };
@@ -448,6 +530,41 @@ mod tests {
         assert_eq!(loss(&disks(&[("a", 1)], &[], &["b", "c"])), Loss::Impossible);
         assert_eq!(loss(&disks(&[("a", 1)], &["b"], &["c"])), Loss::Unknown);
         assert_eq!(loss(&disks(&[("a", 1), ("b", 9)], &[], &["c"])), Loss::Unknown);
+    }
+
+    #[test]
+    fn a_node_that_went_down_after_it_was_seen_with_a_new_disk_counts() {
+        let earlier = owners(&[("a", 1), ("b", 2), ("c", 3)]);
+        let loss_after = |b, c| {
+            let mut seen = owners(&[("a", 1), ("b", b), ("c", UNSEEN)]);
+            seen.fill_in(&owners(&[("a", 1), ("b", 7), ("c", c)]));
+            let mut now = disks(&[("a", 1)], &[], &["b", "c"]);
+            now.remember(&seen);
+            now.loss_since(&earlier, TWO)
+        };
+        assert_eq!(loss_after(2, 3), Loss::Impossible);
+        assert_eq!(loss_after(8, UNSEEN), Loss::Unknown);
+        assert_eq!(loss_after(8, 9), Loss::Possible);
+    }
+
+    #[test]
+    fn copies_follow_the_owners_of_each_reading() {
+        let count = |nodes: &[&str]| {
+            let machines = nodes.iter().map(|node| (node.to_string(), node.to_string())).collect();
+            Copies::of(&Disks { machines, ..Disks::default() }, &BucketSettings::default()).count
+        };
+        assert_eq!([count(&["a"]), count(&["a", "b", "c"])], [1, 2]);
+    }
+
+    #[test]
+    fn a_loss_is_remembered_while_its_nodes_are_down() {
+        let mut history = LayoutHistory::default();
+        history.complete(&mut disks(&[("a", 1), ("b", 8), ("c", 9)], &[], &[]));
+        for _ in 0..2 {
+            let mut now = disks(&[("a", 1)], &[], &["b", "c"]);
+            history.complete(&mut now);
+            assert_eq!(loss(&now), Loss::Possible);
+        }
     }
 
     #[test]
@@ -578,7 +695,22 @@ mod tests {
         let saved = owners(&[("a", u64::MAX)]);
         let read = |text: &str| serde_json::from_str::<OwnerDisks>(text).unwrap();
         assert_eq!(read(&serde_json::to_string(&saved).unwrap()), saved);
-        assert_eq!(read(r#"{"a":1}"#), OwnerDisks { layout_version: None, ids: ids(&[("a", 1)]) });
+        assert_eq!(
+            read(r#"{"a":1}"#),
+            OwnerDisks { ids: ids(&[("a", 1)]), ..OwnerDisks::default() }
+        );
+    }
+
+    #[test]
+    fn disks_that_were_saved_beside_an_older_node_stay_partial_until_they_are_completed() {
+        let mixed = Disks { has_node_without_id: true, ..disks(&[("a", 1)], &[], &[]) };
+        let text = serde_json::to_string(&mixed.of_owners()).unwrap();
+        let saved: OwnerDisks = serde_json::from_str(&text).unwrap();
+        let upgraded = owners(&[("a", 1), ("b", 2)]);
+        assert!(saved.is_partial() && !upgraded.is_partial());
+        assert!(upgraded.clone().following(&saved).is_partial());
+        assert!(saved.completed_by(mixed.of_owners()).is_partial());
+        assert_eq!(saved.completed_by(owners(&[("a", 9), ("b", 2)])), upgraded);
     }
 
     #[test]

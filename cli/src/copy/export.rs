@@ -9,6 +9,7 @@ use std::ffi::OsString;
 use std::fs::{self, File};
 use std::io::{self, BufWriter, Seek, SeekFrom, Write};
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
+use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::thread::JoinHandle;
 use std::time::Duration;
@@ -25,6 +26,7 @@ use tokio::sync::mpsc;
 
 use self::listing::Listing;
 use crate::connect::{explain, find_and_connect};
+use crate::copy::followed_nodes::FollowedNodes;
 use crate::copy::line::{self, Held};
 use crate::copy::write::fingerprint::Fingerprint;
 use crate::copy::write::pieces;
@@ -35,7 +37,10 @@ use crate::terminal::args::ConnectionArguments;
 use crate::terminal::encoding::{key_text, quoted};
 use crate::terminal::exit_code::ExitCode;
 use crate::terminal::failure::{Failure, Outcome};
-use crate::terminal::files::{PartlyOverwritten, Target, beside, inherit, is_forbidden, replace};
+use crate::terminal::files::{
+    PartlyOverwritten, Target, beside, inherit, inherit_access, is_forbidden, metadata_if_present,
+    replace, sync_parent,
+};
 use crate::terminal::output::{Output, units};
 use crate::terminal::progress::KeyProgress;
 use crate::terminal::signals::{RemovalOnSignal, cannot_watch};
@@ -77,6 +82,8 @@ impl ExportArguments {
 /// The capacity of the output queue, in lines.
 const LINES_WAITING: usize = 64;
 
+const STANDARD_OUTPUT: [&str; 3] = ["/dev/stdout", "/dev/fd/1", "/proc/self/fd/1"];
+
 pub(crate) async fn run(options: &ExportArguments, output: Output) -> Outcome<ExitCode> {
     match export(options, output).await {
         // The reader knows that it has stopped, so there is no message. But the export is incomplete.
@@ -106,7 +113,8 @@ async fn export(options: &ExportArguments, output: Output) -> Outcome<ExitCode> 
             names.join(", ")
         ));
     }
-    super::warn_of_missed_writes(&client, output).await;
+    let nodes = FollowedNodes::follow(&client).await;
+    nodes.warn_of_missed_writes(output);
     let total = match output.is_watched() {
         true => Some(count(&client, &buckets, options).await?),
         false => None,
@@ -124,7 +132,7 @@ async fn export(options: &ExportArguments, output: Output) -> Outcome<ExitCode> 
         deadline: deadline(&options.connection),
         progress: KeyProgress::begin(output, "Exporting", total),
     };
-    let written = export.write(&buckets, options).await;
+    let written = export.write(&buckets, options, &nodes).await;
     let Export { sink, values, keys, progress, left_out, code, .. } = export;
     // If the writer thread failed, its error takes precedence.
     let unwritable = |error: io::Error| match &file {
@@ -135,8 +143,7 @@ async fn export(options: &ExportArguments, output: Output) -> Outcome<ExitCode> 
     let destination = sink.close().map_err(unwritable)?;
     written?;
     // An export with hardly any keys may be that of a cluster that has lost its data.
-    let expected_at_most = if keys == 0 { bytes } else { bytes.saturating_mul(10) };
-    let is_emptied = destination.replaces_more_than(expected_at_most);
+    let is_emptied = destination.replaces_much_more(keys, bytes)?;
     let older = destination.persist(is_emptied || !left_out.is_empty())?;
     progress.end(&format!("{}, {}", units::plural(keys, "key"), units::bytes(bytes)));
     if keys == 0 && left_out.is_empty() && !options.prefix.is_empty() {
@@ -249,12 +256,21 @@ struct Export {
 type Read = (Key, Outcome<Vec<GetValue>>);
 
 impl Export {
-    async fn write(&mut self, buckets: &[Bucket], options: &ExportArguments) -> Outcome<()> {
+    async fn write(
+        &mut self,
+        buckets: &[Bucket],
+        options: &ExportArguments,
+        nodes: &FollowedNodes,
+    ) -> Outcome<()> {
         self.sink.line(line::head(buckets)).await?;
         // A name with its generation never reaches a later bucket of that name, which may have another rule.
         for (name, bucket) in pinned_names(buckets).into_iter().zip(buckets) {
             self.write_bucket(&Bucket { name, ..bucket.clone() }, &options.prefix()).await?;
         }
+        // The last line says that the export is complete.
+        nodes.check_no_loss(buckets, self.output).await.map_err(|failure| {
+            failure.advise_only("An older export may have the last copy of those keys. Wait until kv status is healthy, and export to a new file.")
+        })?;
         self.sink.line(line::end(self.sink.position.lines - 1, self.left_out.len() as u64)).await
     }
 
@@ -443,7 +459,7 @@ enum Destination {
 
 impl Sink {
     fn open(path: Option<&Path>) -> Outcome<Sink> {
-        if path.is_none_or(|path| path == "/dev/stdout") {
+        if path.is_none_or(|path| STANDARD_OUTPUT.iter().any(|name| path == Path::new(name))) {
             standard_streams::check_output()?;
         }
         let destination = match path {
@@ -528,46 +544,94 @@ impl Destination {
         file.seek(SeekFrom::Start(bytes)).map(drop)
     }
 
-    fn replaces_more_than(&self, bytes: u64) -> bool {
-        let Destination::File(_, path) = self else { return false };
-        fs::metadata(path).is_ok_and(|older| older.len() > bytes)
+    /// Whether the older file has over ten times the new export's size, or has keys while that has none.
+    fn replaces_much_more(&self, keys: u64, bytes: u64) -> Outcome<bool> {
+        let Destination::File(_, path) = self else { return Ok(false) };
+        let older =
+            metadata_if_present(path).map_err(|error| Failure::file("write", path, &error))?;
+        let Some(older) = older else { return Ok(false) };
+        if keys > 0 {
+            return Ok(older.len() > bytes.saturating_mul(10));
+        }
+        // Even a smaller file may have keys between its first and last line, because the first one lists the buckets.
+        let has_keys = |text: Vec<u8>| text.split_inclusive(|byte| *byte == b'\n').count() > 2;
+        Ok(older.len() > bytes || fs::read(path).map_or(true, has_keys))
     }
 
     /// Moves the finished export to its path. If it `lacks_values`, an existing file at that path may hold their last copy, so that file is
-    /// renamed instead of replaced, and its new path is returned.
+    /// kept under another name, which is returned.
     fn persist(self, lacks_values: bool) -> Outcome<Option<PathBuf>> {
         let Destination::File(mut file, path) = self else { return Ok(None) };
         let unwritable = |error| Failure::file("write", &path, &error);
-        let mut names = (1_u64..).map(|number| {
-            let mut name = path.clone().into_os_string();
-            name.push(format!(".older-{number}"));
-            PathBuf::from(name)
-        });
-        let older =
-            (lacks_values && path.exists()).then(|| names.find(|name| !name.exists())).flatten();
-        if let Some(older) = &older {
-            // Best effort: only root may change a file's owner.
-            let _ = inherit(file.as_file(), &path);
+        let mut older = None;
+        if lacks_values && path.try_exists().map_err(unwritable)? {
             file.as_file().sync_all().map_err(unwritable)?;
-            fs::rename(&path, older).map_err(|error| {
-                Failure::file("keep the older export as", older, &error).advise(
+            older = keep_older(&path, file.as_file()).map_err(|error| {
+                Failure::file("keep the older export", &path, &error).advise(
                     "It may have values that this export lacks, so it is unchanged. Export to a new file.",
                 )
             })?;
         }
-        match replace(file.as_file(), Some(file.path()), &path) {
-            Ok(is_renamed) => file.disable_cleanup(is_renamed),
-            Err(error) if PartlyOverwritten::is(&error) => {
-                file.disable_cleanup(true);
-                let whole = file.path().display();
-                let advice = format!(
-                    "The whole export is in {whole}. Move it, or the next export removes it."
-                );
-                return Err(unwritable(error).advise(advice));
+        let error = match replace(file.as_file(), Some(file.path()), &path) {
+            Ok(is_renamed) => {
+                file.disable_cleanup(is_renamed);
+                return Ok(older);
             }
-            Err(error) => return Err(unwritable(error)),
+            Err(error) => error,
+        };
+        let mut advice = Vec::new();
+        if PartlyOverwritten::is(&error) {
+            file.disable_cleanup(true);
+            let whole = file.path().display();
+            advice.push(format!(
+                "The whole export is in {whole}. Move it, or the next export removes it."
+            ));
         }
-        Ok(older)
+        if let Some(older) = older {
+            let is_moved_back =
+                matches!(path.try_exists(), Ok(false)) && fs::rename(&older, &path).is_ok();
+            if !is_moved_back {
+                advice.push(format!("The older export is in {}.", older.display()));
+            }
+        }
+        Err(unwritable(error).advise_all(advice))
+    }
+}
+
+/// Keeps the file at `path` as the first free `NAME.older-N`, before the `new` one replaces it. Returns `None` if another export has just
+/// moved it.
+fn keep_older(path: &Path, new: &File) -> io::Result<Option<PathBuf>> {
+    let (older, mut copy) = reserve_older_name(path)?;
+    let kept = if inherit(new, path).is_ok() {
+        fs::rename(path, &older)
+    } else {
+        // Only root may give the new file another owner. So the old one stays, and is overwritten in place.
+        copy_older(path, &mut copy).and_then(|()| sync_parent(&older))
+    };
+    let Err(error) = kept else { return Ok(Some(older)) };
+    // Best effort: the file is empty, or an incomplete copy.
+    let _ = fs::remove_file(&older);
+    if error.kind() == io::ErrorKind::NotFound { Ok(None) } else { Err(error) }
+}
+
+fn copy_older(path: &Path, copy: &mut File) -> io::Result<()> {
+    io::copy(&mut File::open(path)?, copy)?;
+    // Best effort: the copy stays private if this user is not in the file's group.
+    let _ = inherit_access(copy, path);
+    copy.sync_all()
+}
+
+/// Creates the first free `NAME.older-N`. A rename replaces its destination, so the empty file reserves the name against other exports.
+fn reserve_older_name(path: &Path) -> io::Result<(PathBuf, File)> {
+    let mut number = 1_u64;
+    loop {
+        let mut name = path.as_os_str().to_owned();
+        name.push(format!(".older-{number}"));
+        match File::options().write(true).create_new(true).mode(0o600).open(&name) {
+            Ok(file) => return Ok((PathBuf::from(name), file)),
+            Err(error) if error.kind() == io::ErrorKind::AlreadyExists => number += 1,
+            Err(error) => return Err(error),
+        }
     }
 }
 
@@ -584,10 +648,15 @@ fn temporary_file(folder: &Path, path: &Path) -> io::Result<NamedTempFile> {
             let _ = fs::remove_file(entry.path());
         }
     }
-    let file = tempfile::Builder::new().prefix(prefix).tempfile_in(folder)?;
-    // On a file system without locks, no other export removes the file either.
-    let _ = file.as_file().try_lock();
-    Ok(file)
+    loop {
+        let file = tempfile::Builder::new().prefix(prefix).tempfile_in(folder)?;
+        // On a file system without locks, no other export removes the file either.
+        let _ = file.as_file().lock();
+        // Another export may have removed the file before it was locked.
+        if file.path().try_exists()? {
+            return Ok(file);
+        }
+    }
 }
 
 impl Write for Destination {

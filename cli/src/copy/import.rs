@@ -34,6 +34,7 @@ use tokio::sync::mpsc;
 
 use crate::connect::connect;
 use crate::copy::buckets::creation_failed;
+use crate::copy::followed_nodes::FollowedNodes;
 use crate::copy::import::input::InputFile;
 use crate::copy::import::keys::{Keys, Wanted};
 use crate::copy::import::lines::Wrong;
@@ -41,7 +42,6 @@ use crate::copy::import::source::{Item, Source};
 use crate::copy::import::table::{Blanks, TableOptions};
 use crate::copy::line::Held;
 use crate::copy::scan::KeyRange;
-use crate::copy::target_nodes::TargetNodes;
 use crate::copy::write::pieces::Feed;
 use crate::copy::write::target::Target;
 use crate::copy::write::value::Value;
@@ -221,7 +221,7 @@ pub(crate) async fn run(options: &ImportArguments, output: Output) -> Outcome<Ex
     }
     // Cluster time decides which values have expired.
     client.confirm_time().await;
-    let nodes = TargetNodes::follow(&client).await;
+    let nodes = FollowedNodes::follow(&client).await;
     nodes.warn_of_late_writes(output);
     let target = |bucket: &Bucket| {
         let target = options.target(&client, bucket, keys.source.is_table());

@@ -22,6 +22,7 @@ use tokio::time::{sleep, timeout};
 use crate::connect::explain::CREDENTIALS_ADVICE;
 use crate::connect::find::Environment;
 use crate::connect::{connect_in, connect_with};
+use crate::copy::disks::Disks;
 use crate::copy::scan::retry_after;
 use crate::copy::{buckets, directory};
 use crate::keys::transfer::deadline;
@@ -35,6 +36,7 @@ mod bucket;
 mod catalog;
 mod configuration;
 mod created;
+mod earlier_loss;
 mod key_file;
 mod losses;
 mod metrics;
@@ -73,7 +75,7 @@ pub(crate) struct MirrorArguments {
     /// Exit once the target has everything that was written before the start
     #[arg(long)]
     once: bool,
-    /// Allow a target that has other data, and a source that may have lost data before this start
+    /// Allow a target that has other data. With --once, also accept a possible loss in the source
     #[arg(long)]
     overwrite: bool,
     /// Serve /metrics at this address, over plain HTTP
@@ -81,6 +83,13 @@ pub(crate) struct MirrorArguments {
     admin: Option<SocketAddr>,
     #[command(flatten)]
     connection: ConnectionArguments,
+}
+
+impl MirrorArguments {
+    /// A service restarts a continuous mirror with the same options, so only a single run may accept a loss.
+    fn accepts_losses(&self) -> bool {
+        self.overwrite && self.once
+    }
 }
 
 /// The interval for comparing the buckets and their settings.
@@ -127,15 +136,18 @@ async fn run_until_stopped(
         directory::check_is_local(&options.state, "--state must be a directory of this machine.")?;
     }
     let (source, target) = connect_both(options, output).await?;
-    let state = State::open(&options.state, [&source, &target], options.overwrite, output).await?;
+    let state = State::open([&source, &target], options, output).await?;
     let admin = match options.admin {
         Some(address) => Some(metrics::serve(status.clone(), address).await?),
         None => None,
     };
     let (stop, mut stopped) = mpsc::channel(1);
+    let nodes = Arc::new(Nodes::new(source.clone(), target.clone()));
     let mirror = Mirror {
         options,
-        nodes: Arc::new(Nodes::new(source.clone(), target.clone())),
+        first_disks: first_disks(&nodes, options).await,
+        has_compared_buckets: Cell::new(false),
+        nodes,
         source,
         target,
         state,
@@ -155,6 +167,7 @@ async fn run_until_stopped(
     }
     mirror.absent_at_start.set(mirror.nodes.unchecked_in_source());
     mirror.warn_of_target().await;
+    mirror.warn_of_unknown_disks()?;
     let left_out = mirror.start_buckets(patience).await?;
     if left_out.is_none() {
         mirror.absent_at_start.set(0);
@@ -164,15 +177,7 @@ async fn run_until_stopped(
     // After a signal the mirror completes the copy. For a single run, Ctrl-C must mean the opposite.
     let mut signals =
         if options.once { Signals::watch_all_but_interrupt()? } else { Signals::watch()? };
-    let [from, to] = [&mirror.source, &mirror.target].map(|it| it.topology().cluster.clone());
-    match output.is_json() {
-        true if options.once => {}
-        true => output.report(&json!({ "source": from, "target": to, "admin": admin }))?,
-        false => status.remarks.remark(&format!(
-            "Mirroring cluster {from} to cluster {to} of {}.",
-            options.to.display()
-        )),
-    }
+    mirror.announce(admin.as_deref(), output)?;
     let step = Step::measured(output, "Mirroring", 0);
     tokio::select! {
         ended = mirror.follow(&step, &mut signals, output) => ended?,
@@ -183,6 +188,9 @@ async fn run_until_stopped(
     if output.is_json() {
         output.report(&status.counts())?;
     }
+    if !options.once {
+        status.check_no_change_held_back()?;
+    }
     status.check_complete()?;
     handoff?;
     // Without `--once`, the mirror has compared the buckets again before it stopped.
@@ -190,6 +198,11 @@ async fn run_until_stopped(
         return Err(incomplete(&failure));
     }
     Ok(ExitCode::Success)
+}
+
+/// Only `--overwrite` needs them, and a node that hangs would delay every other start.
+async fn first_disks(nodes: &Nodes, options: &MirrorArguments) -> Disks {
+    if options.overwrite { nodes.source_disks(Instant::now()).await } else { Disks::default() }
 }
 
 fn incomplete(cause: &Failure) -> Failure {
@@ -243,6 +256,11 @@ struct Mirror<'a> {
     source: Client,
     target: Client,
     nodes: Arc<Nodes>,
+    /// With `--overwrite`, the source's disks at the start. The mirror may wait long before its first scan, and accepts no loss in that
+    /// time.
+    first_disks: Disks,
+    /// All buckets that the source had at the start have their tasks.
+    has_compared_buckets: Cell<bool>,
     state: State,
     status: Arc<Status>,
     /// Takes a failure that ends the mirror.
@@ -250,7 +268,7 @@ struct Mirror<'a> {
     tasks: RefCell<BTreeMap<BucketName, Task>>,
     /// They outlast the tasks, which start again when a setting changes.
     configurations: RefCell<BTreeMap<BucketName, Arc<TargetConfiguration>>>,
-    /// The buckets that `--overwrite` has scanned once. A later loss stops their copy, as it does without that option.
+    /// The buckets that `--once --overwrite` has scanned. A later loss stops their copy, as it does without these options.
     accepted: RefCell<BTreeSet<BucketName>>,
     /// The target may have writes that a scan misses, until all its nodes have been seen in sync. With `--overwrite` these are its own.
     /// A node that was away may also have the first attempt of a write that the mirror has repeated elsewhere, and replaced since.
@@ -260,6 +278,20 @@ struct Mirror<'a> {
 }
 
 impl Mirror<'_> {
+    /// Says that the mirror has started, and where it serves its metrics.
+    fn announce(&self, admin: Option<&str>, output: Output) -> Outcome<()> {
+        let [from, to] = [&self.source, &self.target].map(|it| it.topology().cluster.clone());
+        if !output.is_json() {
+            let config = self.options.to.display();
+            self.status
+                .remarks
+                .remark(&format!("Mirroring cluster {from} to cluster {to} of {config}."));
+        } else if !self.options.once {
+            output.report(&json!({ "source": from, "target": to, "admin": admin }))?;
+        }
+        Ok(())
+    }
+
     /// Mirrors until `--once` is satisfied, or until a signal. After a signal, it first copies the changes that were made before it.
     async fn follow(&self, step: &Step, signals: &mut Signals, output: Output) -> Outcome<()> {
         tokio::select! {
@@ -285,7 +317,11 @@ impl Mirror<'_> {
             None => self.status.behind(asked).unwrap_or("the buckets could not be compared".into()),
         };
         let message = format!("The mirror stopped before the target had every change: {behind}.");
-        Err(Failure::new(ExitCode::Unknown, message).advise(
+        let mut failure = Failure::new(ExitCode::Unknown, message);
+        if let Err(loss) = self.status.check_complete() {
+            failure = failure.advise(loss.message()).advise_all(loss.advice());
+        }
+        Err(failure.advise(
             "Start it again with the same options before you move applications to the target.",
         ))
     }
@@ -334,6 +370,20 @@ impl Mirror<'_> {
                 .remarks
                 .warn(&format!("{obstacle}, so writes of the target may escape --overwrite."));
         }
+    }
+
+    /// A new state cannot tell whether a node returns with the disk that it had.
+    fn warn_of_unknown_disks(&self) -> Outcome<()> {
+        if !self.options.overwrite || self.options.once || self.state.knows_any_bucket()? {
+            return Ok(());
+        }
+        if self.first_disks.has_absent_node() {
+            self.status.remarks.warn(
+                "a node of the source does not answer, so its disk counts as replaced when it returns. If the mirror then reports a possible loss, \
+                 but no disk was replaced, wait until kv status is healthy there, and start again with a new --state.",
+            );
+        }
+        Ok(())
     }
 
     /// Waits until a scan can find the writes that are only in hints or on one owner. After a failure, the others are still worth copying.
@@ -460,7 +510,7 @@ impl Mirror<'_> {
         }
         let Ok(found) = buckets::remaining(&self.target, &[]).await else { return };
         for Bucket { name, .. } in found {
-            if !self.tasks.borrow().contains_key(&name) {
+            if !self.tasks.borrow().contains_key(&name) && !self.status.has_skipped(&name) {
                 self.status.remarks.warn(&format!(
                     "the source has no bucket {name}, or its access token hides it, so the target's stays as it is. If the source has lost it, that may be the last copy. \
                      If it was deleted on purpose, delete it in the target too, or a mirror in the other direction copies it back."

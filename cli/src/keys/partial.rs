@@ -9,7 +9,7 @@ use kvorum_protocol::message::GetValue;
 use kvorum_protocol::{ContentHash, Part};
 use rustix::fs::OFlags;
 
-use crate::terminal::files::{Target, beside, is_forbidden, replace};
+use crate::terminal::files::{Target, beside, is_forbidden, metadata_if_present, replace};
 use crate::terminal::signals::protect_overwrites;
 
 /// An incomplete download.
@@ -34,7 +34,7 @@ impl Partial {
             }
             Target::File(path) => path,
         };
-        let (old, part) = (fs::metadata(&path).ok(), beside(&path, "part"));
+        let (old, part) = (metadata_if_present(&path)?, beside(&path, "part"));
         let (file, part) = match lock(&part) {
             // The file is writable, but its directory is not.
             Err(error) if old.is_some() && is_forbidden(&error) => (tempfile::tempfile()?, None),

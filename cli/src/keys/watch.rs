@@ -244,7 +244,10 @@ impl WatchArguments {
         let pair = |(key, digest): (String, u128)| {
             Some((Key::new(from_base64(key.as_bytes())?).ok()?, digest))
         };
-        let saved = serde_json::from_reader(input).ok().filter(fits);
+        let saved = match serde_json::from_reader(input) {
+            Err(error) if error.is_io() => return Err(Failure::file("read", path, &error.into())),
+            saved => saved.ok().filter(fits),
+        };
         let decoded =
             |it: Saved| Some((it.digests.into_iter().map(pair).collect::<Option<_>>()?, it.origin));
         saved.and_then(decoded).ok_or_else(|| not_a_state(path))

@@ -152,6 +152,11 @@ impl Failure {
         self.advise(advice)
     }
 
+    pub(crate) fn with_code(mut self, code: ExitCode) -> Failure {
+        self.code = code;
+        self
+    }
+
     pub(crate) fn code(&self) -> ExitCode {
         self.code
     }

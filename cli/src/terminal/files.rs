@@ -13,7 +13,9 @@ use std::path::{Path, PathBuf};
 
 use kvorum_protocol::text;
 use kvorum_ring::KeyHash;
-use rustix::fs::{Access, XattrFlags, access, fremovexattr, fsetxattr, getxattr};
+use rustix::fs::{
+    Access, FlockOperation, XattrFlags, access, fcntl_lock, fremovexattr, fsetxattr, getxattr,
+};
 use rustix::io::Errno;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
@@ -152,13 +154,19 @@ impl Target {
                 return descriptor(&path).map(Target::Stream);
             }
             let Ok(link) = fs::read_link(&path) else { break };
-            path = directory.join(link);
+            let target = directory.join(link);
+            // Another process's descriptor, such as `/proc/1/fd/1`, can lead to a pipe, which has no path.
+            if path.exists() && !target.exists() {
+                break;
+            }
+            path = target;
         }
         match fs::metadata(&path) {
-            Ok(found) if found.is_file() => {
-                access(&path, Access::WRITE_OK)?;
-                Ok(Target::File(path))
-            }
+            Ok(found) if found.is_file() => match access(&path, Access::WRITE_OK) {
+                // Another process may have just moved the file away.
+                Ok(()) | Err(Errno::NOENT) => Ok(Target::File(path)),
+                Err(error) => Err(error.into()),
+            },
             Ok(_) => File::options().write(true).open(path).map(Target::Stream),
             Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
             Err(error) if path.as_os_str().as_bytes().ends_with(b"/") => Err(error),
@@ -218,6 +226,14 @@ pub(crate) fn sync_parent(path: &Path) -> io::Result<()> {
     }
 }
 
+/// `None` only if there is no such file. Any other error may hide one.
+pub(crate) fn metadata_if_present(path: &Path) -> io::Result<Option<fs::Metadata>> {
+    match fs::metadata(path) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+        found => found.map(Some),
+    }
+}
+
 /// Replaces `path` with a finished file, whose name is `from` if it has one. Returns whether it was renamed.
 ///
 /// The old file is overwritten in place instead if it has hard links, is a mount point, or has an owner that cannot be preserved.
@@ -225,9 +241,10 @@ pub(crate) fn sync_parent(path: &Path) -> io::Result<()> {
 /// # Errors
 /// The file cannot be written or moved.
 pub(crate) fn replace(mut file: &File, from: Option<&Path>, path: &Path) -> io::Result<bool> {
-    let old = fs::metadata(path).ok();
-    if let Some(from) = from
-        && old.as_ref().is_none_or(|old| old.nlink() == 1 && inherit(file, path).is_ok())
+    let old = metadata_if_present(path)?;
+    // A file in another directory stays private. The old one's permissions may rely on those of its directory.
+    if let Some(from) = from.filter(|from| is_beside(from, path))
+        && old.as_ref().is_none_or(|old| prepare_rename(file, path, old))
     {
         file.sync_all()?;
         match fs::rename(from, path) {
@@ -237,6 +254,9 @@ pub(crate) fn replace(mut file: &File, from: Option<&Path>, path: &Path) -> io::
         }
     }
     let mut target = File::options().write(true).open(path)?;
+    // Two writers would leave a mixture. Unlike `flock`, this lock cannot be held by a `flock FILE kv ...` around this process. Some file
+    // systems have no locks.
+    let _ = fcntl_lock(&target, FlockOperation::LockExclusive);
     let _overwriting = OVERWRITING.lock();
     // The old contents must stay if the new ones have no room.
     reserve(&target, file.metadata()?.len())?;
@@ -246,6 +266,25 @@ pub(crate) fn replace(mut file: &File, from: Option<&Path>, path: &Path) -> io::
         .and_then(|bytes| target.set_len(bytes))
         .and_then(|()| target.sync_all());
     overwritten.map(|()| false).map_err(|error| io::Error::other(PartlyOverwritten(error)))
+}
+
+/// Whether a name comes from [`beside`] for this path.
+fn is_beside(name: &Path, path: &Path) -> bool {
+    let bytes_of = |path: &Path| path.file_name().unwrap_or_default().as_bytes().to_vec();
+    bytes_of(name).starts_with(&bytes_of(&beside(path, "")))
+}
+
+/// Gives `file` the owner and permissions of the `old` file at `path`. Returns whether a rename may replace that file.
+fn prepare_rename(file: &File, path: &Path, old: &fs::Metadata) -> bool {
+    // The count is 0 for a file that another process has just replaced.
+    if old.nlink() > 1 {
+        return false;
+    }
+    match inherit(file, path) {
+        Ok(()) => true,
+        // Another process has just moved the file away.
+        Err(error) => error.kind() == io::ErrorKind::NotFound,
+    }
 }
 
 /// The error of a [`replace`] that has failed after it began to overwrite the old file.
@@ -282,10 +321,18 @@ fn reserve(mut file: &File, bytes: u64) -> io::Result<()> {
 /// # Errors
 /// The old file does not exist, or this user may not change a file's owner.
 pub(crate) fn inherit(file: &File, replaced: &Path) -> io::Result<()> {
+    let owner = fs::metadata(replaced)?.uid();
+    if file.metadata()?.uid() != owner {
+        fchown(file, Some(owner), None)?;
+    }
+    inherit_access(file, replaced)
+}
+
+/// Like [`inherit`], but leaves the owner.
+pub(crate) fn inherit_access(file: &File, replaced: &Path) -> io::Result<()> {
     let old = fs::metadata(replaced)?;
-    let new = file.metadata()?;
-    if (new.uid(), new.gid()) != (old.uid(), old.gid()) {
-        fchown(file, Some(old.uid()), Some(old.gid()))?;
+    if file.metadata()?.gid() != old.gid() {
+        fchown(file, None, Some(old.gid()))?;
     }
     inherit_acl(file, replaced)?;
     file.set_permissions(old.permissions())

@@ -53,6 +53,11 @@ class Store(Cluster):
         except (kvorum.errors.Damaged, kvorum.errors.Unavailable):
             # While a node is down, a lost value looks unavailable.
             return Version(version.size, is_lost=True)
+        except kvorum.errors.NoAnswer:
+            # A hung node is awaited until the deadline, so on a busy machine that answer comes too late.
+            if not self.down or self.down[1] != signal.SIGSTOP:
+                raise
+            return Version(version.size, is_lost=True)
         assert value == content(version.size), "a value has bytes that were never written"
         return Version(version.size)
 

@@ -266,14 +266,20 @@ impl Chain {
         Ok(parts)
     }
 
-    /// Returns the files that the chain needs besides its manifests, after checking that they exist. `present` is a listing.
+    /// Returns the files that the chain needs besides its manifests, and their size, after checking that they exist. `present` is a
+    /// listing.
     pub(super) async fn check_files(
         &self,
         present: &BTreeMap<String, u64>,
-    ) -> Outcome<Vec<String>> {
+    ) -> Outcome<(Vec<String>, u64)> {
         let files = self.needed_files().await?;
-        self.check_present(&files, present).await?;
-        Ok(files)
+        let bytes = self.check_present(&files, present).await?;
+        Ok((files, bytes))
+    }
+
+    /// Whether the chain's files, which have this size now, are smaller than when its newest backup was made.
+    pub(super) fn has_shrunk(&self, bytes: u64) -> bool {
+        self.manifests.first().is_some_and(|it| bytes < it.chain_bytes)
     }
 
     async fn needed_files(&self) -> Outcome<Vec<String>> {

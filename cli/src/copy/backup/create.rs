@@ -14,6 +14,7 @@ use kvorum_client::{Client, pinned_names};
 use kvorum_protocol::codec::{Wire, Writer, encode};
 use kvorum_protocol::message::{Bucket, KeyVersions};
 use kvorum_protocol::{BucketName, ContentHash, ErrorClass, Versioning};
+use tokio::time::sleep;
 
 use crate::connect::find_and_connect;
 use crate::connect::reports::nodes_with_unseen_writes;
@@ -24,7 +25,7 @@ use crate::copy::backup::location::Location;
 use crate::copy::backup::loss_check::{LossCheck, Survivors};
 use crate::copy::backup::repository::Repository;
 use crate::copy::backup::source::{Read, Reuse, Source, Stored};
-use crate::copy::disks::{Disks, OwnerDisks, current_statuses};
+use crate::copy::disks::{Disks, FOLLOW_EVERY, OwnerDisks, current_statuses};
 use crate::copy::planted::Planted;
 use crate::copy::scan::{ABSENT, Batch, KeyRange, lower, retry};
 use crate::copy::write::target::needs_versioning;
@@ -128,16 +129,19 @@ async fn attempt(
         Some(previous) => check_source(client, &buckets, previous, output).await?,
         None => repository.check_can_commit(output).await?,
     }
-    let disks = read_disks(client, options, output).await;
+    let mut disks = read_disks(client, options, output).await;
     if options.buckets.is_empty() && has_token && !output.is_json() {
         name_buckets(&buckets, output);
     }
 
     let mut backup = Backup::new(chain, number, is_shortened, options, output);
     let saving = async {
-        let saved = backup.save_all(client, buckets, &scope.prefix, options).await?;
+        let saving = backup.save_all(client, buckets, &scope.prefix, options);
+        let (saved, seen) = following_disks(client, options, &mut disks, saving).await?;
         let follows_loss = match &last_readable {
-            Some(previous) => backup.loss_check(client, options, damage).run(previous).await?,
+            Some(previous) => {
+                backup.loss_check(client, options, damage).run(previous, &seen).await?
+            }
             None => warn_if_uncompared(number, output),
         };
         repository.check_written(number).await?;
@@ -182,6 +186,38 @@ async fn read_disks(client: &Client, options: &CreateArguments, output: Output) 
         ));
     }
     Disks::of(client, &statuses).of_owners()
+}
+
+/// Runs `saving`, and returns its result with each node's disk in its last answer. The `first` disks get those of the nodes that answer
+/// late, because the backup may have keys that only they hold.
+async fn following_disks<T>(
+    client: &Client,
+    options: &CreateArguments,
+    first: &mut OwnerDisks,
+    saving: impl Future<Output = Outcome<T>>,
+) -> Outcome<(T, OwnerDisks)> {
+    let mut last = first.clone();
+    let read = async |first: &mut OwnerDisks, last: &mut OwnerDisks| {
+        let statuses = current_statuses(client, options.connection.timeout).await;
+        let mut current = Disks::of(client, &statuses).of_owners();
+        first.fill_in(&current);
+        current.fill_in(last);
+        *last = current;
+    };
+    let following = async {
+        loop {
+            sleep(FOLLOW_EVERY).await;
+            read(first, &mut last).await;
+        }
+    };
+    let saved = tokio::select! {
+        saved = saving => saved?,
+        never = following => never,
+    };
+    if first.has_unseen_disk() {
+        read(first, &mut last).await;
+    }
+    Ok((saved, last))
 }
 
 /// For a backup without a readable predecessor. Returns whether there are earlier ones, which may have what the cluster has lost since.
@@ -316,7 +352,7 @@ async fn check_scope(
 async fn previous(repository: &Repository, newest: u64, output: Output) -> Outcome<(Chain, bool)> {
     let chain = Chain::read(repository, newest).await?;
     let is_shortened = match chain.stored_bytes().await {
-        Ok(bytes) => chain.manifests.first().is_some_and(|it| bytes < it.chain_bytes),
+        Ok(bytes) => chain.has_shrunk(bytes),
         // A full backup stores a missing or empty part again.
         Err(failure) if failure.code() == ExitCode::Damaged => true,
         Err(failure) => return Err(failure),

@@ -46,22 +46,13 @@ impl Location {
             path => format!("{path}/{file}"),
         };
         let Ok(bucket) = bucket.parse::<BucketName>() else { return Ok(None) };
-        match client.bucket_named(bucket.clone()).get(key.clone()).any_size().send().await {
-            Ok(found) => Ok((!found.values.is_empty()).then_some((bucket, key))),
-            // The cluster has no such bucket, or the token has no rights to it.
-            Err(error)
-                if matches!(
-                    error.class(),
-                    ErrorClass::NotFound | ErrorClass::Refused | ErrorClass::Usage
-                ) =>
-            {
-                Ok(None)
-            }
-            Err(error) => {
-                let doing = "check whether the repository is stored in this cluster";
-                Err(explain::read(doing, &error, &client.topology()))
+        // After a virtual host with a last slash, an earlier release has stored the files with a leading one.
+        for key in [key.clone(), format!("/{key}")] {
+            if has_key(client, &bucket, &key).await? {
+                return Ok(Some((bucket, key)));
             }
         }
+        Ok(None)
     }
 
     /// Opens the repository for a new backup, and creates its directory if necessary.
@@ -97,6 +88,25 @@ impl Location {
             Some(_) => {
                 Err(Failure::usage(format!("{name} is neither a directory nor s3://BUCKET/PATH")))
             }
+        }
+    }
+}
+
+async fn has_key(client: &Client, bucket: &BucketName, key: &str) -> Outcome<bool> {
+    match client.bucket_named(bucket.clone()).get(key.to_owned()).any_size().send().await {
+        Ok(found) => Ok(!found.values.is_empty()),
+        // The cluster has no such bucket, or the token has no rights to it.
+        Err(error)
+            if matches!(
+                error.class(),
+                ErrorClass::NotFound | ErrorClass::Refused | ErrorClass::Usage
+            ) =>
+        {
+            Ok(false)
+        }
+        Err(error) => {
+            let doing = "check whether the repository is stored in this cluster";
+            Err(explain::read(doing, &error, &client.topology()))
         }
     }
 }

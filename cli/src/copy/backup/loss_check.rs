@@ -11,10 +11,11 @@ use kvorum_protocol::Key;
 use kvorum_protocol::message::{Bucket, KeyVersions};
 
 use crate::copy::backup::chain::{Chain, Manifest, SavedBucket};
-use crate::copy::disks::{Copies, Disks, Loss, current_statuses};
+use crate::copy::disks::{Copies, Disks, Loss, OwnerDisks, current_statuses};
 use crate::copy::planted::Planted;
 use crate::copy::scan::{
-    ABSENT, BATCH_KEYS, KeyRange, expires_soon, has_value, is_lasting, may_be_only_markers,
+    ABSENT, BATCH_KEYS, KeyRange, expires_soon, has_value, is_lasting, is_older_than,
+    latest_write_ms, may_be_only_markers,
 };
 use crate::copy::write::target::drop_expired;
 use crate::copy::{GUARDED_DELETES, is_same_cluster};
@@ -89,18 +90,28 @@ pub(super) struct LossCheck<'a> {
 
 impl LossCheck<'_> {
     /// Whether the cluster may have lost writes since the `previous` backup, even if this one reuses nothing of it. Fails if it has lost
-    /// most keys.
-    pub(super) async fn run(&self, previous: &Manifest) -> Outcome<bool> {
+    /// most keys. The backup may have read from the `seen` disks, even if their nodes are down by now.
+    pub(super) async fn run(&self, previous: &Manifest, seen: &OwnerDisks) -> Outcome<bool> {
         let client = self.client;
         if self.allows_new_cluster && !is_same_cluster(client, &previous.members).await {
             return Ok(self.warn_of_new_cluster(previous));
         }
         let number = previous.number;
-        let disks = Disks::of(client, &current_statuses(client, self.timeout).await);
-        let copies = previous.buckets.iter().map(|it| Copies::of(client, &it.bucket.settings));
+        let mut disks = Disks::of(client, &current_statuses(client, self.timeout).await);
+        disks.remember(seen);
+        let copies = previous.buckets.iter().map(|it| Copies::of(&disks, &it.bucket.settings));
         let losses = Vec::from_iter(copies.map(|it| disks.loss_since(&previous.disks, it)));
         let may_be_lost = losses.contains(&Loss::Possible);
-        self.check_missing_keys(may_be_lost).await?;
+        let lacks_disks = previous.disks.is_empty() || previous.disks.is_partial();
+        let follows_upgrade = lacks_disks && !disks.of_owners().is_empty();
+        // The exact count reads the whole previous backup, so it is made only where it can decide.
+        let needs_count = may_be_lost || follows_upgrade || self.may_lack_most_keys(previous);
+        let mut values = None;
+        if needs_count && !self.chain.manifests.is_empty() {
+            let counted = self.count_values(previous).await?;
+            self.check_missing_keys(previous.number, counted, may_be_lost)?;
+            values = Some(counted);
+        }
         let may_be_emptied = self.check_number_of_keys(previous)?;
         let is_unknown = losses.contains(&Loss::Unknown);
         if may_be_lost {
@@ -115,8 +126,7 @@ impl LossCheck<'_> {
                  kv backup prune keeps that backup until you give --accept-loss."
             ));
         }
-        let is_first_with_disks = previous.disks.is_empty() && !disks.of_owners().is_empty();
-        if is_first_with_disks && self.lacks_keys_of(previous).await? {
+        if follows_upgrade && self.lacks_keys_of(previous, values) {
             return Ok(true);
         }
         Ok(may_be_lost || is_unknown || may_be_emptied)
@@ -141,23 +151,21 @@ impl LossCheck<'_> {
         for_this_cluster(&format!("kv restore {repository} --backup {number} --existing keep"))
     }
 
-    /// For a `previous` backup that has recorded no disks: whether the cluster lacks any of its keys. They may be deleted or lost.
-    async fn lacks_keys_of(&self, previous: &Manifest) -> Outcome<bool> {
-        let lacks_keys = if self.chain.manifests.is_empty() {
-            previous.counts.keys > 0
-        } else {
-            let PreviousValues { lasting, surviving, corrupt, .. } =
-                self.count_values(previous).await?;
-            surviving + corrupt < lasting
+    /// For a `previous` backup that has not recorded all disks: whether any of its keys is missing or older in the cluster, which may be a
+    /// loss.
+    fn lacks_keys_of(&self, previous: &Manifest, values: Option<PreviousValues>) -> bool {
+        let lacks_keys = match values {
+            Some(values) => values.surviving + values.corrupt < values.lasting || values.older > 0,
+            None => previous.counts.keys > 0,
         };
         if lacks_keys {
             let number = previous.number;
             self.output.warn(&format!(
-                "backup {number} was made before the upgrade, so it cannot tell whether keys were deleted or lost with a disk since. \
+                "backup {number} was made before all nodes were upgraded, so it cannot tell whether keys were deleted, rolled back or lost with a disk since. \
                  kv backup prune keeps it until you give --accept-loss."
             ));
         }
-        Ok(lacks_keys)
+        lacks_keys
     }
 
     /// After damage, only the number of the `previous` keys is known. Fails if most are gone, and returns whether they may be.
@@ -182,27 +190,31 @@ impl LossCheck<'_> {
         Ok(may_be_emptied)
     }
 
+    fn may_lack_most_keys(&self, previous: &Manifest) -> bool {
+        let estimated = previous.counts.keys.saturating_sub(self.survivors.unchanged_marker_keys);
+        self.survivors.surviving_keys * 2 < estimated
+    }
+
     /// Refuses the backup of a cluster that has lost its data. It would become the default for a restore, and a prune would prefer it.
-    async fn check_missing_keys(&self, may_be_lost: bool) -> Outcome<()> {
-        let Some(previous) = self.chain.manifests.first() else { return Ok(()) };
+    fn check_missing_keys(
+        &self,
+        number: u64,
+        values: PreviousValues,
+        may_be_lost: bool,
+    ) -> Outcome<()> {
         if Planted::EmptiedClusterBackedUp.is_armed() {
             return Ok(());
         }
-        let Survivors { marker_keys, unchanged_marker_keys, surviving_keys, expiring_keys } =
-            self.survivors;
-        // The exact count reads the whole previous backup, so it is made only where it can decide.
-        let estimated = previous.counts.keys.saturating_sub(unchanged_marker_keys);
-        if surviving_keys * 2 >= estimated && !may_be_lost {
-            return Ok(());
-        }
-        let PreviousValues { lasting: before, surviving, corrupt, renewed, deleted, expiring } =
-            self.count_values(previous).await?;
+        let Survivors { marker_keys, unchanged_marker_keys, expiring_keys, .. } = self.survivors;
+        let PreviousValues {
+            lasting: before, surviving, corrupt, renewed, deleted, expiring, ..
+        } = values;
         let lasting_keys = self.keys.saturating_sub(marker_keys + expiring_keys + expiring);
         // Keys that were restored after this backup had passed them are not in it.
         let surviving = surviving.min(self.keys) + corrupt;
         // `keep` adds no versions beneath a delete marker that the cluster has.
         let has_deleted_keys = deleted > 0 && marker_keys > unchanged_marker_keys;
-        let (number, missing) = (previous.number, before - surviving);
+        let missing = before - surviving;
         // A queue replaces all its keys too, but has about as many new ones.
         let is_emptied =
             surviving <= renewed && before >= GUARDED_DELETES as u64 && lasting_keys * 10 <= before;
@@ -252,7 +264,7 @@ impl LossCheck<'_> {
                 if is_lasting(&entry.versions, now_ms) {
                     values.lasting += 1;
                     values.deleted += u64::from(entry.versions[0].is_marker);
-                    keys.push((entry.key.detached(), digest));
+                    keys.push((entry.key.detached(), digest, latest_write_ms(&entry.versions)));
                 } else if has_value(&entry.versions) {
                     expiring.push((entry.key.detached(), digest));
                 }
@@ -271,7 +283,7 @@ impl LossCheck<'_> {
 }
 
 /// Counts of the previous backup's keys.
-#[derive(Default)]
+#[derive(Clone, Copy, Default)]
 struct PreviousValues {
     /// Those that have more than delete markers, and do not expire soon.
     lasting: u64,
@@ -283,6 +295,8 @@ struct PreviousValues {
     corrupt: u64,
     /// The surviving ones that were written again as a lease is. A lock's holder does that in an emptied cluster too.
     renewed: u64,
+    /// The surviving ones whose latest write is earlier than in the backup.
+    older: u64,
     /// The keys that expire soon, and that the cluster has unchanged.
     expiring: u64,
 }
@@ -296,12 +310,16 @@ impl PreviousValues {
         }
     }
 
-    /// Reads lasting keys from the cluster, each given with its previous digest.
-    async fn add_survivors(&mut self, range: &KeyRange, keys: Vec<(Key, u128)>) -> Outcome<()> {
-        let (keys, digests): (Vec<Key>, Vec<u128>) = keys.into_iter().unzip();
-        for ((key, digest), state) in keys.iter().zip(digests).zip(range.read(&keys).await) {
+    /// Reads lasting keys from the cluster, each given with its previous digest and the time of its latest write.
+    async fn add_survivors(
+        &mut self,
+        range: &KeyRange,
+        saved: Vec<(Key, u128, Option<u64>)>,
+    ) -> Outcome<()> {
+        let keys = Vec::from_iter(saved.iter().map(|(key, ..)| key.clone()));
+        for ((key, digest, written_ms), state) in saved.into_iter().zip(range.read(&keys).await) {
             let state = match state {
-                Err(failure) if failure.code() != ExitCode::NotFound => range.read_one(key).await,
+                Err(failure) if failure.code() != ExitCode::NotFound => range.read_one(&key).await,
                 state => state,
             };
             match state {
@@ -310,6 +328,7 @@ impl PreviousValues {
                     let mut ends = state.versions.iter().map(|it| it.value.expires_at_ms);
                     let expires = ends.all(|end| end.is_some_and(|at_ms| at_ms <= lease_end_ms));
                     self.surviving += 1;
+                    self.older += u64::from(is_older_than(&state.versions, written_ms));
                     self.renewed += u64::from(expires && state.digest != digest);
                 }
                 Ok(_) => {}

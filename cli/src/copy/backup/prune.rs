@@ -13,6 +13,7 @@ use crate::copy::backup::chain::{Chain, Manifest};
 use crate::copy::backup::location::Location;
 use crate::copy::backup::maintain::check;
 use crate::copy::backup::repository::{Repository, backup_of, is_half_written};
+use crate::copy::disks::OwnerDisks;
 use crate::copy::planted::Planted;
 use crate::copy::write::target::{may_be_archived, needs_versioning};
 use crate::terminal::encoding::key_text;
@@ -67,6 +68,9 @@ pub(super) async fn run(options: &PruneArguments, output: Output) -> Outcome<()>
     if !numbers.is_empty() {
         pruned = prune_old(repository, numbers, options, output).await?;
     }
+    if options.accept_loss {
+        warn_of_remaining_loss(repository, &pruned.kept, output).await;
+    }
     if !unfinished.is_empty() {
         remove_unfinished(repository, next, &unfinished, options.dry_run, output).await?;
     }
@@ -101,15 +105,13 @@ async fn prune_old(
         if chains >= keep_full && !stays_for_loss {
             break;
         }
-        let checked = async {
-            let chain = Chain::read(repository, last).await?;
-            needed.extend(chain.check_files(&files).await?);
-            Ok(chain)
-        };
-        let backups = match repository.unless_pruned(last, checked.await).await {
-            Ok(chain) => {
+        let will_be_read = last == newest && !no_verify;
+        let checked = check_chain(repository, last, &files, will_be_read).await;
+        let backups = match repository.unless_pruned(last, checked).await {
+            Ok((backups, its_files)) => {
                 chains += 1;
-                chain.manifests.len()
+                needed.extend(its_files);
+                backups
             }
             Err(failure) => {
                 pass_over_damaged(failure, last, chains, stays_for_loss, output)?;
@@ -156,6 +158,24 @@ async fn prune_old(
         kept[0]
     ));
     Ok(Pruned { pruned, kept, files })
+}
+
+/// The number of backups in the chain that ends with `last`, and the files that they need. `present` is a listing. The files' sizes are
+/// checked, unless they `will_be_read` before any backup is removed.
+async fn check_chain(
+    repository: &Repository,
+    last: u64,
+    present: &BTreeMap<String, u64>,
+    will_be_read: bool,
+) -> Outcome<(usize, Vec<String>)> {
+    let chain = Chain::read(repository, last).await?;
+    let (files, bytes) = chain.check_files(present).await?;
+    if chain.has_shrunk(bytes) && !will_be_read {
+        return Err(
+            repository.damaged(&format!("manifests/{last}"), "needs a file that was cut short")
+        );
+    }
+    Ok((chain.manifests.len(), files))
 }
 
 /// The files to remove of the backup that has no manifest yet. That needs `--unfinished`, because a prune cannot tell a failed run from a
@@ -286,6 +306,18 @@ async fn staying_for_losses(
     Ok(staying)
 }
 
+/// A prune does not record `--accept-loss`, so a later one needs it again if the backup before the loss is among the `kept` ones.
+async fn warn_of_remaining_loss(repository: &Repository, kept: &[u64], output: Output) {
+    for pair in kept.windows(2).rev() {
+        if Manifest::read(repository, pair[1]).await.is_ok_and(|it| it.follows_loss) {
+            return output.warn(&format!(
+                "backup {} precedes a possible loss, but stays for now. The prune that removes it needs --accept-loss again.",
+                pair[0]
+            ));
+        }
+    }
+}
+
 /// The oldest backup that must stay, because the cluster may have lost writes before the next one.
 async fn oldest_before_loss(
     repository: &Repository,
@@ -293,7 +325,15 @@ async fn oldest_before_loss(
     output: Output,
 ) -> Outcome<Option<u64>> {
     let advice = "Check the data, and then prune with --accept-loss.";
+    let stays = |number| {
+        output.warn(&format!(
+            "backup {number} stays: the cluster may have lost writes after it. {advice}"
+        ));
+        Ok(Some(number))
+    };
     let mut previous: Option<Manifest> = None;
+    // A backup by an earlier release has no disks, and has not looked for a loss. So the disks on both sides of it must be the same.
+    let mut last_with_disks: Option<(u64, OwnerDisks)> = None;
     let mut damage = None;
     for number in numbers {
         let manifest = match Manifest::read(repository, *number).await {
@@ -307,7 +347,7 @@ async fn oldest_before_loss(
         let earlier = previous.as_ref().map_or(numbers[0], |it| it.number);
         // A damaged manifest in between may have recorded a loss.
         let may_hide_loss = match previous {
-            Some(previous) => !previous.disks.is_empty() && previous.disks != manifest.disks,
+            Some(previous) => previous.disks != manifest.disks,
             None => earlier + 1 < *number,
         };
         if let Some(failure) = damage.take()
@@ -317,17 +357,26 @@ async fn oldest_before_loss(
                 "Nothing was removed: the cluster may have lost writes after backup {earlier}. {advice}"
             )));
         }
+        if let Some((last, disks)) = &last_with_disks
+            && *last != earlier
+            && (manifest.follows_loss || !manifest.disks.is_empty() && *disks != manifest.disks)
+        {
+            return stays(*last);
+        }
         if manifest.follows_loss && earlier < *number {
-            output.warn(&format!(
-                "backup {earlier} stays: the cluster may have lost writes after it. {advice}"
-            ));
-            return Ok(Some(earlier));
+            return stays(earlier);
+        }
+        if !manifest.disks.is_empty() {
+            last_with_disks = Some((*number, manifest.disks.clone()));
         }
         previous = Some(manifest);
     }
-    match damage {
-        Some(failure) => Err(failure.advise("Nothing was removed.")),
-        None => Ok(None),
+    if let Some(failure) = damage {
+        return Err(failure.advise("Nothing was removed."));
+    }
+    match last_with_disks {
+        Some((last, _)) if Some(&last) != numbers.last() => stays(last),
+        _ => Ok(None),
     }
 }
 

@@ -20,9 +20,9 @@ use crate::copy::backup::chain::{Chain, Manifest, SavedBucket, parts_of};
 use crate::copy::backup::choice::Choice;
 use crate::copy::backup::location::Location;
 use crate::copy::backup::maintain::warn_of_losses;
+use crate::copy::followed_nodes::FollowedNodes;
 use crate::copy::planted::Planted;
 use crate::copy::scan::{ABSENT, Batch, KeyRange, lower};
-use crate::copy::target_nodes::TargetNodes;
 use crate::copy::write::target::{Copier, Wanted, Written, drop_expired, needs_versioning};
 use crate::copy::write::value::LargeValues;
 use crate::copy::write::{Done, Doubts, Existing};
@@ -121,7 +121,7 @@ pub(crate) async fn run(options: &RestoreArguments, output: Output) -> Outcome<E
         ));
     }
     warn_of_losses(&repository, backup, output).await;
-    let nodes = TargetNodes::follow(&restore.client).await;
+    let nodes = FollowedNodes::follow(&restore.client).await;
     if options.existing.is_some() || options.delete {
         nodes.warn_of_late_writes(output);
     }
@@ -307,9 +307,9 @@ impl Restore<'_> {
         Ok(Some(found))
     }
 
-    /// Refuses to delete the repository's own files, if its store is a gateway of the target.
+    /// Refuses to delete or replace the repository's own files, if its store is a gateway of the target.
     async fn check_spares_repository(&self, chosen: &[&SavedBucket], backup: u64) -> Outcome<()> {
-        if !self.options.delete {
+        if !self.options.delete && self.options.existing != Some(Existing::Replace) {
             return Ok(());
         }
         let manifest = format!("manifests/{backup}");
@@ -323,7 +323,7 @@ impl Restore<'_> {
             return Ok(());
         }
         let message = format!(
-            "--delete would remove the repository's own files from bucket {bucket}; nothing was written"
+            "the restore could replace or delete the repository's own files in bucket {bucket}; nothing was written"
         );
         Err(Failure::new(ExitCode::Refused, message)
             .advise("Name the other buckets with --bucket."))

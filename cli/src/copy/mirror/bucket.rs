@@ -18,7 +18,7 @@ use tokio::time::sleep;
 
 use crate::connect::explain;
 use crate::copy::buckets::s3_configuration;
-use crate::copy::disks::{Copies, Disks, Loss};
+use crate::copy::disks::{Disks, Loss};
 use crate::copy::mirror::Mirror;
 use crate::copy::mirror::configuration::TargetConfiguration;
 use crate::copy::mirror::created::CreatedKeys;
@@ -90,6 +90,10 @@ pub(super) struct Marks {
     pub(super) scanned: BTreeSet<Key>,
     /// The target may have lost one of their large values.
     pub(super) damaged: BTreeSet<Key>,
+    /// They may show an [earlier loss](super::earlier_loss).
+    pub(super) suspects_earlier_loss: bool,
+    /// A scan is complete, and the status names all keys that it has kept.
+    pub(super) knows_kept_keys: bool,
 }
 
 #[derive(Default)]
@@ -124,14 +128,9 @@ impl BucketMirror {
         let Mirror { options, nodes, status, .. } = mirror;
         let name = source.bucket.plain().into_owned();
         let pairs = mirror.state.pairs(&name)?;
-        let guard = LossGuard::open(
-            pairs.with_extension("disks"),
-            Copies::of(&source.client, settings[0]),
-        )?;
-        let target_guard = LossGuard::open(
-            pairs.with_extension("target-disks"),
-            Copies::of(&target.client, settings[1]),
-        )?;
+        let guard = LossGuard::open(mirror.state.disks(&name)?, settings[0].clone())?;
+        let target_guard =
+            LossGuard::open(pairs.with_extension("target-disks"), settings[1].clone())?;
         let large_values = LargeValues::of_cluster(source.client.clone(), source.bucket.clone());
         let copier = Copier::new(
             target,
@@ -536,6 +535,9 @@ impl BucketMirror {
             }
             return Ok(Step::Keep(Lost::Key(self.name_of(key))));
         }
+        if !is_equal && theirs.as_ref().is_some_and(|copy| self.may_have_gone_back(&entry, copy)) {
+            return Ok(Step::Keep(Lost::Earlier(self.name_of(key))));
+        }
         let doubts = Doubts { target_may_be_damaged: is_damaged, source_lacks_before_ms: None };
         Ok(Step::Write(Box::new(Wanted { entry, found: theirs, doubts }), ours.digest))
     }
@@ -547,7 +549,7 @@ impl BucketMirror {
         }
     }
 
-    fn name_of(&self, key: &Key) -> String {
+    pub(super) fn name_of(&self, key: &Key) -> String {
         format!("{} of bucket {}", key_text(key), self.source.bucket.plain())
     }
 

@@ -16,7 +16,7 @@ use kvorum_protocol::{BucketName, BucketSettings, Versioning};
 use tokio::task::JoinSet;
 
 use crate::copy::buckets::pinned_name;
-use crate::copy::disks::{Copies, Disks, Loss};
+use crate::copy::disks::{Disks, Loss};
 use crate::copy::mirror::bucket::BucketMirror;
 use crate::copy::mirror::configuration::TargetConfiguration;
 use crate::copy::mirror::losses::LossGuard;
@@ -63,6 +63,8 @@ enum InTarget {
     Copy(Bucket),
     /// The copy of an earlier bucket of that name.
     Outdated(Bucket),
+    /// The copy of a bucket that the source may have lost, and has created again with another merge rule.
+    OfLostBucket,
 }
 
 /// The target's bucket after [`Mirror::copy_bucket`]. It differs from the source's only after damage or a possible loss.
@@ -110,8 +112,7 @@ impl Mirror<'_> {
     pub(super) async fn copy_buckets(&self) -> Outcome<()> {
         let began = Instant::now();
         let (disks, target_disks) =
-            join(self.nodes.source_disks_quickly(began), self.nodes.target_disks_quickly(began))
-                .await;
+            join(self.read_source_disks(began), self.nodes.target_disks_quickly(began)).await;
         let wanted = self.chosen_buckets().await?;
         if let Some(state) = wanted.iter().find(|it| export::is_s3_state(it)) {
             return Err(buckets::refusal_of_s3_state(state));
@@ -163,8 +164,18 @@ impl Mirror<'_> {
             task.bucket.observe_disks(&disks, &target_disks)?;
         }
         outcome?;
+        self.has_compared_buckets.set(true);
         self.status.note_buckets(began);
         Ok(())
+    }
+
+    /// `--overwrite` first waits for slow nodes, because a disk that it has not seen at its start counts as replaced.
+    async fn read_source_disks(&self, since: Instant) -> Disks {
+        if self.options.overwrite && self.tasks.borrow().is_empty() {
+            self.nodes.source_disks(since).await
+        } else {
+            self.nodes.source_disks_quickly(since).await
+        }
     }
 
     /// Copies one bucket's settings, and starts or stops the task for its keys.
@@ -214,8 +225,8 @@ impl Mirror<'_> {
             }
             let disks = self.nodes.source_disks_quickly(listed_at).await;
             match self.settings_guard(&name)?.may_have_lost_writes(&disks) {
-                Ok(false) => self.state.forget_catalog_disks(&name)?,
-                Ok(true) if self.options.overwrite => self.state.accept_absence(&name)?,
+                Ok(false) => self.forget_deleted_bucket(&name, &disks)?,
+                Ok(true) if self.options.accepts_losses() => self.state.accept_absence(&name)?,
                 Ok(true) | Err(_) if self.state.is_absence_accepted(&name)? => {}
                 Ok(true) => self.status.note_stopped(&name, Stopped::Missing),
                 // A single run has no next comparison, so it repeats this one.
@@ -229,6 +240,18 @@ impl Mirror<'_> {
         Ok(())
     }
 
+    /// A bucket that the source has deleted can lose nothing more. But a loss of keys before its deletion still counts.
+    fn forget_deleted_bucket(&self, name: &BucketName, disks: &Disks) -> Outcome<()> {
+        let guard = LossGuard::open(self.state.disks(name)?, BucketSettings::default())?;
+        match guard.loss(disks) {
+            // The next comparison decides.
+            Loss::Unknown => return Ok(()),
+            Loss::Impossible if !guard.may_have_missed_loss(disks) => guard.set_deleted(true)?,
+            Loss::Impossible | Loss::Possible => {}
+        }
+        self.state.forget_catalog_disks(name)
+    }
+
     /// Makes the target's bucket like the source's, unless the source may have lost its settings. `disks` were read before the buckets.
     async fn copy_bucket(
         &self,
@@ -240,9 +263,15 @@ impl Mirror<'_> {
         let may_have_keys = matches!(found, InTarget::Copy(_));
         let mut target = match found {
             InTarget::Copy(found) => found,
-            InTarget::Nothing => self.create_bucket(source).await?,
+            InTarget::Nothing => {
+                self.warn_of_new_bucket(&source.name);
+                self.create_bucket(source).await?
+            }
+            InTarget::OfLostBucket => return Ok(BucketCopy::Outdated),
             InTarget::Outdated(outdated) => {
-                if self.may_have_lost_settings(source).await? {
+                if self.may_have_lost_settings(source).await?
+                    || self.may_have_lost_keys(source).await?
+                {
                     return Ok(BucketCopy::Outdated);
                 }
                 self.tasks.borrow_mut().remove(&source.name);
@@ -360,6 +389,16 @@ impl Mirror<'_> {
         }
     }
 
+    /// After a fail-back, the first mirror would take over a bucket that only its target uses.
+    fn warn_of_new_bucket(&self, name: &BucketName) {
+        if self.options.overwrite && !self.options.once && self.options.buckets.is_empty() {
+            self.status.remarks.warn(&format!(
+                "the target has no bucket {name}, so the mirror creates it. If it stays in use in the source, delete it in the target \
+                 afterwards, or a mirror in the other direction undoes its later writes."
+            ));
+        }
+    }
+
     async fn create_bucket(&self, source: &Bucket) -> Outcome<Bucket> {
         self.state.forget_disks(&source.name)?;
         buckets::create(&self.target, source).await
@@ -367,21 +406,42 @@ impl Mirror<'_> {
 
     /// An S3 configuration has the default number of copies, and the catalog at least as many.
     fn settings_guard(&self, bucket: &BucketName) -> Outcome<LossGuard> {
-        let copies = Copies::of(&self.source, &BucketSettings::default());
-        LossGuard::open(self.state.catalog_disks(bucket), copies)
+        LossGuard::open(self.state.catalog_disks(bucket), BucketSettings::default())
     }
 
-    /// Whether `--overwrite` has yet to make the target's bucket equal to the source's, whatever that has lost.
+    /// Whether `--once --overwrite` has yet to make the target's bucket equal to the source's, whatever that has lost.
     fn must_accept(&self, bucket: &BucketName) -> bool {
-        self.options.overwrite && !self.accepted.borrow().contains(bucket)
+        self.options.accepts_losses() && !self.accepted.borrow().contains(bucket)
     }
 
     async fn may_have_lost_settings(&self, source: &Bucket) -> Outcome<bool> {
+        let guard = self.settings_guard(&source.name)?;
         if self.must_accept(&source.name) {
+            guard.assume(&self.first_disks);
+        }
+        // After an upgrade, or the removal of a damaged file, only the keys' guard can tell.
+        if guard.is_new() {
+            return self.may_have_lost_keys(source).await;
+        }
+        guard.may_have_lost_writes(&self.nodes.source_disks(Instant::now()).await)
+    }
+
+    /// Whether the target has keys that the source's bucket, or an earlier one of its name, may have lost. Keys may have fewer copies than
+    /// their bucket's settings have.
+    async fn may_have_lost_keys(&self, source: &Bucket) -> Outcome<bool> {
+        let name = &source.name;
+        if Mirror::range(&self.target, name).is_empty().await? {
             return Ok(false);
         }
         let disks = self.nodes.source_disks(Instant::now()).await;
-        self.settings_guard(&source.name)?.may_have_lost_writes(&disks)
+        let guard = LossGuard::open(self.state.disks(name)?, source.settings.clone())?;
+        if guard.is_deleted() {
+            return Ok(false);
+        }
+        if self.must_accept(name) {
+            guard.assume(&self.first_disks);
+        }
+        Ok(guard.may_have_missed_loss(&disks) || guard.may_have_lost_writes(&disks)?)
     }
 
     /// An unknown name is a mistake, unless that bucket was mirrored before. Its deletion must not stop the others.
@@ -405,8 +465,15 @@ impl Mirror<'_> {
         if !self.options.overwrite && self.state.precedes_copy(&pinned_name(&found))? {
             return self.check_outdated(found).await;
         }
-        if !is_replaced {
-            buckets::check_rule(&found, wanted)?;
+        if !is_replaced && let Err(failure) = buckets::check_rule(&found, wanted) {
+            // A loss of disks also resets the generation.
+            let is_copy = self.state.is_copy(&pinned_name(&found))?;
+            if self.may_have_lost_settings(wanted).await?
+                || is_copy && self.may_have_lost_keys(wanted).await?
+            {
+                return Ok(InTarget::OfLostBucket);
+            }
+            return Err(failure);
         }
         if !self.options.overwrite
             && !self.state.is_copy(&pinned_name(&found))?
@@ -492,8 +559,14 @@ impl Mirror<'_> {
             }
             let bucket = BucketMirror::new(ranges, settings.each_ref(), only_compares, self)?;
             if self.must_accept(&source.name) {
-                bucket.guard.assume(disks);
+                bucket.guard.assume(&self.first_disks);
+            } else if self.options.overwrite {
+                // A bucket that the source creates later is accepted as it is then.
+                let is_later = self.has_compared_buckets.get();
+                bucket.guard.assume_if_new(if is_later { disks } else { &self.first_disks })?;
             }
+            bucket.guard.set_deleted(false)?;
+            bucket.suspect_earlier_loss(disks);
             if let Some(stopped) = stopped {
                 self.status.note_stopped(&source.name, stopped);
             }

@@ -6,8 +6,11 @@
 //!
 //! It remembers the target's disks in the same way. After a loss there, a scan copies again what is missing.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::{Mutex, MutexGuard, PoisonError};
+
+use kvorum_protocol::BucketSettings;
+use serde::{Deserialize, Serialize};
 
 use crate::copy::disks::{Copies, Disks, Loss, OwnerDisks};
 use crate::copy::mirror::state::read_json;
@@ -17,31 +20,47 @@ use crate::terminal::files::write_state;
 
 pub(super) struct LossGuard {
     file: PathBuf,
-    copies: Copies,
+    settings: BucketSettings,
     known: Mutex<Known>,
 }
 
 struct Known {
-    /// The disks that had everything that the target has.
-    complete: OwnerDisks,
+    complete: Complete,
     /// The disks at the start of the last scan that found them all rebuilt.
     scanned: OwnerDisks,
     /// `complete` is only assumed, and is not saved.
     is_assumed: bool,
 }
 
+/// The source when it last had everything that the target has.
+#[derive(Clone, PartialEq, Default, Serialize, Deserialize)]
+pub(super) struct Complete {
+    /// Under the bucket's settings at that time. Raising N or W later does not bring a lost write back.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    copies: Option<Copies>,
+    /// The source has stopped listing the bucket, and had lost nothing of it by then. A token may merely hide it, so the disks stay.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    is_deleted: bool,
+    #[serde(flatten)]
+    disks: OwnerDisks,
+}
+
+impl Complete {
+    /// For a target that an older release has written.
+    pub(super) fn unrecorded() -> Complete {
+        Complete { disks: OwnerDisks::unrecorded(), ..Complete::default() }
+    }
+
+    pub(super) fn save(&self, file: &Path) -> Outcome<()> {
+        write_state(file, &serde_json::to_vec(self).expect("its keys are text"))
+    }
+}
+
 impl LossGuard {
-    pub(super) fn open(file: PathBuf, copies: Copies) -> Outcome<LossGuard> {
+    pub(super) fn open(file: PathBuf, settings: BucketSettings) -> Outcome<LossGuard> {
         let complete = read_json(&file)?.unwrap_or_default();
-        Ok(LossGuard {
-            file,
-            copies,
-            known: Mutex::new(Known {
-                complete,
-                scanned: OwnerDisks::default(),
-                is_assumed: false,
-            }),
-        })
+        let known = Known { complete, scanned: OwnerDisks::default(), is_assumed: false };
+        Ok(LossGuard { file, settings, known: Mutex::new(known) })
     }
 
     fn known(&self) -> MutexGuard<'_, Known> {
@@ -49,7 +68,10 @@ impl LossGuard {
     }
 
     pub(super) fn loss(&self, disks: &Disks) -> Loss {
-        disks.loss_since(&self.known().complete, self.copies)
+        let complete = &self.known().complete;
+        let now = Copies::of(disks, &self.settings);
+        let copies = complete.copies.map_or(now, |then| then.fewer(now));
+        disks.loss_since(&complete.disks, copies)
     }
 
     /// Whether a difference between the clusters may come from a loss. Read the disks after the source's state, so that they include every
@@ -66,7 +88,7 @@ impl LossGuard {
 
     /// Follows the source's disks, so that replacing them one after the other is no loss. Returns whether a scan must find out what is lost.
     pub(super) fn observe(&self, disks: &Disks) -> Outcome<bool> {
-        let is_first = self.known().complete.is_empty();
+        let is_first = self.is_new();
         match self.loss(disks) {
             Loss::Impossible if disks.is_settled || is_first => {
                 self.accept(disks)?;
@@ -94,11 +116,47 @@ impl LossGuard {
     /// Takes the source as complete with these disks.
     fn accept(&self, disks: &Disks) -> Outcome<()> {
         let mut known = self.known();
-        let owners = disks.of_owners();
-        if known.complete != owners && !known.is_assumed {
-            self.save(&owners)?;
+        let copies = Some(Copies::of(disks, &self.settings));
+        let disks = disks.of_owners().following(&known.complete.disks);
+        self.update(&mut known, Complete { copies, is_deleted: false, disks })
+    }
+
+    /// Whether the source may have had an [earlier loss](super::earlier_loss), which its disks do not show.
+    pub(super) fn may_have_missed_loss(&self, disks: &Disks) -> bool {
+        // Until the source's upgrade begins, every delete would need --overwrite.
+        let precedes_upgrade = self.is_new() && disks.are_all_without_id();
+        !self.is_assumed() && !precedes_upgrade && self.known().complete.disks.is_partial()
+    }
+
+    /// Whether no disk is known yet.
+    pub(super) fn is_new(&self) -> bool {
+        self.known().complete.disks.is_empty()
+    }
+
+    /// Whether the source has deleted the bucket before it could lose any of it.
+    pub(super) fn is_deleted(&self) -> bool {
+        self.known().complete.is_deleted
+    }
+
+    pub(super) fn set_deleted(&self, is_deleted: bool) -> Outcome<()> {
+        let mut known = self.known();
+        let complete = Complete { is_deleted, ..known.complete.clone() };
+        self.update(&mut known, complete)
+    }
+
+    /// Call this after a scan that began with these disks, and found no sign of an earlier loss.
+    pub(super) fn rule_out_missed_loss(&self, disks: &Disks) -> Outcome<()> {
+        let mut known = self.known();
+        let disks = known.complete.disks.completed_by(disks.of_owners());
+        let complete = Complete { disks, ..known.complete };
+        self.update(&mut known, complete)
+    }
+
+    fn update(&self, known: &mut Known, complete: Complete) -> Outcome<()> {
+        if known.complete != complete && !known.is_assumed {
+            complete.save(&self.file)?;
         }
-        known.complete = owners;
+        known.complete = complete;
         Ok(())
     }
 
@@ -106,8 +164,19 @@ impl LossGuard {
     /// fails or is interrupted leaves the next one guarded.
     pub(super) fn assume(&self, disks: &Disks) {
         let mut known = self.known();
-        known.complete = disks.of_owners().with_unseen_from(&known.complete);
+        let copies = Some(Copies::of(disks, &self.settings));
+        let disks = disks.of_owners().with_unseen_from(&known.complete.disks);
+        known.complete = Complete { copies, is_deleted: false, disks };
         known.is_assumed = true;
+    }
+
+    /// Like [`LossGuard::assume`], but only for a bucket that has not been copied before, and saved at once.
+    pub(super) fn assume_if_new(&self, disks: &Disks) -> Outcome<()> {
+        if self.known().complete != Complete::default() {
+            return Ok(());
+        }
+        self.assume(disks);
+        self.confirm()
     }
 
     pub(super) fn is_assumed(&self) -> bool {
@@ -118,13 +187,9 @@ impl LossGuard {
     pub(super) fn confirm(&self) -> Outcome<()> {
         let mut known = self.known();
         if known.is_assumed {
-            self.save(&known.complete)?;
+            known.complete.save(&self.file)?;
             known.is_assumed = false;
         }
         Ok(())
-    }
-
-    fn save(&self, owners: &OwnerDisks) -> Outcome<()> {
-        write_state(&self.file, &serde_json::to_vec(owners).expect("its keys are text"))
     }
 }

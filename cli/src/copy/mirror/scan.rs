@@ -116,6 +116,7 @@ impl BucketMirror {
         let began = Instant::now();
         let disks = self.nodes.source_disks(began).await;
         self.guard.observe(&disks)?;
+        self.suspect_earlier_loss(&disks);
         let mut target_disks = self.nodes.target_disks_quickly(began).await;
         if self.target_guard.loss(&target_disks) == Loss::Unknown {
             target_disks = self.nodes.target_disks(began).await;
@@ -138,6 +139,10 @@ impl BucketMirror {
                 }
             }
         }
+        if found.extra.len() > 0 && self.marks().suspects_earlier_loss {
+            // Otherwise the scan could take a new delete for a loss.
+            self.await_reported_changes().await;
+        }
         self.note_passed_guard()?;
         self.copy_missing(&mut found.missing).await.map_err(unwritable)?;
         let mut deletes = InFlight::new();
@@ -149,6 +154,7 @@ impl BucketMirror {
         self.status.end_scan(bucket);
         let has_kept_keys = self.status.keeps_keys(bucket) || !self.marks().scanned.is_empty();
         self.guard.end_comparison(&disks, has_kept_keys)?;
+        self.judge_earlier_loss(&disks, has_kept_keys)?;
         self.guard.confirm()?;
         if follows_loss {
             let has_unfinished_keys = !self.marks().scanned.is_empty();
@@ -164,6 +170,14 @@ impl BucketMirror {
         let listed_ms = self.changes.now_ms();
         while self.changes.queue().polled_ms() <= listed_ms {
             sleep(POLL_CHECK_EVERY).await;
+        }
+    }
+
+    /// Waits until the changes that the source has had so far are reported and copied.
+    async fn await_reported_changes(&self) {
+        let listed_ms = self.changes.now_ms();
+        while self.changes.queue().read_through_ms() <= listed_ms {
+            sleep(RETRY_PAUSE).await;
         }
     }
 
@@ -375,10 +389,7 @@ impl BucketMirror {
     /// Counts the keys that have a value only in the target, without those whose deletion the source has reported during the scan. The
     /// totals omit the keys that have only delete markers, or expire soon.
     async fn count_deletes(&self, found: &mut FoundKeys) -> io::Result<Counts> {
-        let listed_ms = self.changes.now_ms();
-        while self.changes.queue().read_through_ms() <= listed_ms {
-            sleep(RETRY_PAUSE).await;
-        }
+        self.await_reported_changes().await;
         let mut counts = Counts::default();
         for keys in found.extra.batches()? {
             self.count(&keys?, true, &mut counts).await?;

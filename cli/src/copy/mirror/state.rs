@@ -17,10 +17,12 @@ use kvorum_protocol::{BucketName, Key};
 use serde::de::DeserializeOwned;
 
 use crate::copy::directory::{create_private, warn_of_other_owner};
+use crate::copy::mirror::MirrorArguments;
+use crate::copy::mirror::losses::Complete;
 use crate::copy::{is_same_cluster, members};
 use crate::terminal::exit_code::ExitCode;
 use crate::terminal::failure::{Failure, Outcome};
-use crate::terminal::files::{read_state, write_state};
+use crate::terminal::files::{open_state, read_state, write_state};
 use crate::terminal::output::Output;
 
 const MEMBERS: &str = "members.json";
@@ -33,11 +35,11 @@ pub(super) struct State {
 impl State {
     /// Refuses a directory that belongs to other clusters, or to the opposite direction.
     pub(super) async fn open(
-        directory: &Path,
         clients: [&Client; 2],
-        overwrite: bool,
+        options: &MirrorArguments,
         output: Output,
     ) -> Outcome<State> {
+        let directory = options.state.as_path();
         let [source, target] = clients;
         if !members(source).is_disjoint(&members(target)) {
             return Err(Failure::usage("source and target are the same cluster")
@@ -65,12 +67,13 @@ impl State {
         let is_damaged = saved.is_some() && known.is_none();
         let [from, to]: [BTreeSet<String>; 2] = known.unwrap_or_default();
         if !is_same_cluster(source, &from).await || !is_same_cluster(target, &to).await {
-            if is_damaged && !overwrite {
+            // The other files are removed with it, so a loss that they show would be copied.
+            if is_damaged && !options.accepts_losses() {
                 let message = format!("{} is damaged", directory.join(MEMBERS).display());
                 return Err(Failure::new(ExitCode::Refused, message)
-                    .advise("Check that source and target are not swapped. --overwrite then makes the target equal to the source again."));
+                    .advise("Check that source and target are not swapped, and back up the target. --once --overwrite then makes it equal to the source again, even if that has lost data."));
             }
-            if saved.is_some() && !overwrite {
+            if saved.is_some() && !options.overwrite {
                 return Err(Failure::new(ExitCode::Refused, format!("{} belongs to a mirror with another source or target", directory.display()))
                     .advise("Check that source and target are not swapped. For a new mirror, give --state a new directory."));
             }
@@ -142,6 +145,16 @@ impl State {
         write_if_changed(&path, generation(source).to_string().as_bytes())
     }
 
+    /// The file of the source's disks that have a bucket's keys. It is missing if an earlier release has written the pairs, or if the
+    /// operator has deleted a damaged one. A loss may then have gone unnoticed.
+    pub(super) fn disks(&self, bucket: &BucketName) -> Outcome<PathBuf> {
+        let file = self.path(bucket).with_extension("disks");
+        if self.knows(bucket) && open_state(&file)?.is_none() {
+            Complete::unrecorded().save(&file)?;
+        }
+        Ok(file)
+    }
+
     /// The file of the source's disks that have a bucket's settings.
     pub(super) fn catalog_disks(&self, bucket: &BucketName) -> PathBuf {
         self.path(bucket).with_extension("catalog-disks")
@@ -176,14 +189,17 @@ impl State {
 
     /// Call this before a bucket is created in the target. An empty bucket needs no protection from the source's losses.
     pub(super) fn forget_disks(&self, bucket: &BucketName) -> Outcome<()> {
-        remove_if_present(&self.path(bucket).with_extension("disks"))?;
+        if self.knows(bucket) {
+            Complete::default().save(&self.disks(bucket)?)?;
+        }
         remove_if_present(&self.path(bucket).with_extension("target-disks"))?;
         self.forget_catalog_disks(bucket)
     }
 
-    /// The file of a bucket's pairs. It is created before the first write to the target.
+    /// The file of a bucket's pairs. It is created before the first write to the target, after the file of the source's disks.
     pub(super) fn pairs(&self, bucket: &BucketName) -> Outcome<PathBuf> {
-        if !self.knows(bucket) {
+        if open_state(&self.path(bucket))?.is_none() {
+            Complete::default().save(&self.disks(bucket)?)?;
             write_state(&self.path(bucket), &[])?;
         }
         Ok(self.path(bucket))
@@ -195,7 +211,8 @@ pub(super) fn read_json<T: DeserializeOwned>(file: &Path) -> Outcome<Option<T>> 
     let Some(bytes) = read_state(file)? else { return Ok(None) };
     let content = serde_json::from_slice(&bytes).map_err(|_| {
         Failure::new(ExitCode::Refused, format!("{} is damaged", file.display()))
-            .advise("Check that the source has lost no data. Then delete this file, and run the mirror again.")
+            .advise("Without it, the mirror may copy what the source has lost. Back up the target, and compare the bucket's settings in both clusters.")
+            .advise("Then delete this file, and run the mirror again.")
     })?;
     Ok(Some(content))
 }

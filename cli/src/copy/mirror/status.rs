@@ -67,8 +67,17 @@ pub(super) enum Lost {
     Values(Vec<String>),
     /// The target keeps its state of the key with this name, because the source may have lost writes with its disks.
     Key(String),
+    /// The target keeps the key with this name, because the source may have lost a write before the mirror knew its disks.
+    Earlier(String),
     /// The key with this name is corrupt in the target, and cannot be written there.
     Unwritable(String),
+}
+
+impl Lost {
+    /// Whether the target keeps the key because the source may have lost writes.
+    fn is_kept(&self) -> bool {
+        matches!(self, Lost::Key(_) | Lost::Earlier(_))
+    }
 }
 
 /// Why a whole bucket is not copied after a possible loss in the source.
@@ -90,6 +99,24 @@ struct Losses {
     unconfirmed: BTreeSet<Key>,
     /// The mirror does not copy the bucket at all.
     is_stopped: bool,
+}
+
+impl Losses {
+    /// Whether keys differ, and are not copied because the source may have lost writes.
+    fn keeps_keys(&self) -> bool {
+        self.further_keys > 0 || self.keys.values().any(Lost::is_kept)
+    }
+
+    /// Whether the bucket is not copied at all.
+    fn is_skipped(&self) -> bool {
+        self.is_stopped || self.has_corrupt_configuration
+    }
+
+    /// Whether the target lacks changes that the source can still read.
+    fn holds_back_changes(&self) -> bool {
+        let is_unwritable = |lost: &Lost| matches!(lost, Lost::Unwritable(_));
+        self.is_skipped() || self.keeps_keys() || self.keys.values().any(is_unwritable)
+    }
 }
 
 impl Progress {
@@ -267,6 +294,9 @@ impl Status {
             Lost::Unwritable(name) => self.remarks.warn(&format!(
                 "cannot copy {name}: it is corrupt in the target. kv repair ls, run against the target, says how to recover."
             )),
+            Lost::Earlier(name) => self.remarks.warn(&format!(
+                "the target keeps {name}: the source lacks its latest write, and may have lost that before the mirror knew its disks"
+            )),
             Lost::Key(name) => self.remarks.warn(&format!(
                 "the target keeps its state of {name}: the source may have lost writes with its replaced disks"
             )),
@@ -282,10 +312,37 @@ impl Status {
 
     /// Whether keys of this bucket differ, and are not copied because the source may have lost writes.
     pub(super) fn keeps_keys(&self, bucket: &BucketName) -> bool {
-        let keeps = |it: &Losses| {
-            it.further_keys > 0 || it.keys.values().any(|it| matches!(it, Lost::Key(_)))
-        };
-        self.progress().lost.get(&bucket.plain()).is_some_and(keeps)
+        self.progress().lost.get(&bucket.plain()).is_some_and(Losses::keeps_keys)
+    }
+
+    /// Like [`Status::keeps_keys`], for one of the keys that are named.
+    pub(super) fn keeps_key(&self, bucket: &BucketName, key: &Key) -> bool {
+        let progress = self.progress();
+        let lost = progress.lost.get(&bucket.plain()).and_then(|it| it.keys.get(key));
+        lost.is_some_and(Lost::is_kept)
+    }
+
+    /// Whether no key of this bucket that differs is merely counted.
+    pub(super) fn names_all_keys(&self, bucket: &BucketName) -> bool {
+        self.progress().lost.get(&bucket.plain()).is_none_or(|it| it.further_keys == 0)
+    }
+
+    /// Whether the mirror has warned that it does not copy this bucket.
+    pub(super) fn has_skipped(&self, bucket: &BucketName) -> bool {
+        self.progress().lost.get(bucket).is_some_and(Losses::is_skipped)
+    }
+
+    /// For a mirror that a signal has stopped. A fail-back continues after exit code 7, so that must mean that only lost values are
+    /// missing.
+    pub(super) fn check_no_change_held_back(&self) -> Outcome<()> {
+        if !self.progress().lost.values().any(Losses::holds_back_changes) {
+            return Ok(());
+        }
+        self.check_complete().map_err(|loss| {
+            loss.with_code(ExitCode::Unknown).advise(
+                "Until then the target lacks changes of the source. Do not move applications to it, and do not mirror in the other direction.",
+            )
+        })
     }
 
     /// Records why the target's lost values cannot be listed, if they cannot.
@@ -301,11 +358,13 @@ impl Status {
         let progress = self.progress();
         let mut values = Vec::new();
         let mut keys = Vec::new();
+        let mut earlier = Vec::new();
         let mut uncopied = Vec::new();
         for lost in progress.lost.values().flat_map(|it| it.keys.values()) {
             match lost {
                 Lost::Values(names) => values.extend(names.iter().cloned()),
                 Lost::Key(name) => keys.push(name.clone()),
+                Lost::Earlier(name) => earlier.push(name.clone()),
                 Lost::Unwritable(name) => uncopied.push(name.clone()),
             }
         }
@@ -318,7 +377,7 @@ impl Status {
             }
         }
         let unnamed: usize = progress.lost.values().map(|it| it.further_keys).sum();
-        let count = values.len() + keys.len() + uncopied.len() + unnamed;
+        let count = values.len() + keys.len() + earlier.len() + uncopied.len() + unnamed;
         if count == 0 {
             let Some(failure) = &progress.unchecked else { return Ok(()) };
             return Err(Failure::new(
@@ -328,12 +387,13 @@ impl Status {
             .advise_all(failure.advice()));
         }
         let message = match keys.is_empty() {
+            true if !earlier.is_empty() => "The target keeps keys that are missing or older in the source. The mirror did not know the source's disks when that happened, so it cannot rule out a loss.".into(),
             true if !uncopied.is_empty() => "The copy is incomplete because of corrupt records. Run kv repair ls against both clusters.".into(),
             true => format!(
                 "The copy is complete except for {} that the source has lost.",
                 units::plural(count as u64, "value")
             ),
-            false => "The copy is incomplete: enough disks or nodes of the source have changed to lose writes, so the target stays as it was.".into(),
+            false => "The copy is incomplete: enough disks or nodes of the source have changed to lose writes, so the target keeps what differs.".into(),
         };
         let mut failure = Failure::new(ExitCode::Damaged, message);
         if !values.is_empty() {
@@ -349,15 +409,20 @@ impl Status {
         if !keys.is_empty() {
             failure = failure
                 .advise("The named keys include ordinary newer writes and deletes. Back up both clusters, and compare those keys.")
-                .advise("Bring back what was lost from the target's backup, with all versions: kv restore --bucket B --prefix P --existing replace.")
-                .advise("That replaces every key with the prefix. --existing keep adds only what the source lacks, deleted keys too.");
+                .advise("Bring back only what was lost from the target's backup, with all versions: kv restore --bucket B --prefix P --existing replace.")
+                .advise("That replaces every key that the backup has with the prefix. --existing keep adds only what the source lacks, deleted keys too.")
+                .advise("If a deleted key is back in the source, remove it there with kv delete.");
             if progress.lost.values().any(|it| it.is_stopped) {
                 failure = failure.advise("A restore with --prefix leaves a bucket's settings. Compare those of a named bucket in both clusters, and correct the source's with kv bucket set or through S3.");
             }
+        } else if !earlier.is_empty() {
+            failure = failure.advise("They can be lost only if a disk of the source was replaced since the last complete run. In that case, run kv backup create on the target, and restore the named keys with kv restore --bucket B --prefix P --existing replace.");
+        }
+        if !keys.is_empty() || !earlier.is_empty() {
             failure = failure
                 .advise("Then accept the source as it is: run the mirror with --once --overwrite.");
         }
-        Err(failure.detail("lost", [values, keys, uncopied].concat()))
+        Err(failure.detail("lost", [values, keys, earlier, uncopied].concat()))
     }
 
     /// The latest failure, if there has been nothing but failures for this long.
@@ -437,11 +502,7 @@ impl Status {
 
     /// The keys that differ because of a loss in the source. A bucket that is not copied counts as one.
     pub(super) fn incomplete_keys(&self) -> usize {
-        let count = |it: &Losses| {
-            it.keys.len()
-                + it.further_keys
-                + usize::from(it.is_stopped || it.has_corrupt_configuration)
-        };
+        let count = |it: &Losses| it.keys.len() + it.further_keys + usize::from(it.is_skipped());
         self.progress().lost.values().map(count).sum()
     }
 }

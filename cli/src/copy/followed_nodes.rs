@@ -1,4 +1,4 @@
-//! Follows what the target's nodes report during a restore or an import.
+//! Follows what a cluster's nodes report during a restore, an import or an export.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -24,18 +24,19 @@ const SILENCE_PATIENCE: Duration = Duration::from_secs(20);
 
 const ASK_EVERY: Duration = Duration::from_millis(500);
 
-pub(super) struct TargetNodes {
+pub(super) struct FollowedNodes {
     readings: Arc<Readings>,
-    first_disks: OwnerDisks,
     /// Dropping it ends the task.
     _following: JoinSet<()>,
 }
 
 struct Readings {
     client: Client,
-    /// The nodes' statuses before the first write.
+    /// The nodes' statuses at the start.
     first: Vec<(NodeId, Option<StatusDone>)>,
     first_at: Instant,
+    /// Each node's disk in its first answer.
+    first_disks: Mutex<OwnerDisks>,
     history: Mutex<LayoutHistory>,
 }
 
@@ -54,6 +55,7 @@ impl Readings {
         }
         let mut disks = Disks::of(&self.client, &current);
         self.history.lock().await.complete(&mut disks);
+        self.first_disks.lock().await.fill_in(&disks.of_owners());
         disks
     }
 
@@ -65,25 +67,23 @@ impl Readings {
     }
 }
 
-impl TargetNodes {
-    /// Call this before the first write.
-    pub(super) async fn follow(client: &Client) -> TargetNodes {
+impl FollowedNodes {
+    /// Call this before the first read or write.
+    pub(super) async fn follow(client: &Client) -> FollowedNodes {
         let first = current_statuses(client, STATUS_PATIENCE).await;
         let mut disks = Disks::of(client, &first);
         let mut history = LayoutHistory::default();
         history.complete(&mut disks);
         let has_answer = first.iter().any(|(_, status)| status.is_some());
+        let first_disks = if has_answer { disks.of_owners() } else { OwnerDisks::default() };
         let readings = Arc::new(Readings {
             client: client.clone(),
             first,
             first_at: Instant::now(),
+            first_disks: Mutex::new(first_disks),
             history: Mutex::new(history),
         });
-        TargetNodes {
-            first_disks: if has_answer { disks.of_owners() } else { OwnerDisks::default() },
-            _following: JoinSet::from_iter([readings.clone().follow()]),
-            readings,
-        }
+        FollowedNodes { _following: JoinSet::from_iter([readings.clone().follow()]), readings }
     }
 
     /// A restore or an import compares its values only with those that it can read.
@@ -95,13 +95,21 @@ impl TargetNodes {
         }
     }
 
+    /// An export has only the values that it can read.
+    pub(super) fn warn_of_missed_writes(&self, output: Output) {
+        for node in nodes_with_unseen_writes(&self.readings.client, &self.readings.first) {
+            output.warn(&format!("{node}. Writes that it has not passed on may be missing."));
+        }
+    }
+
     /// Fails if enough disks have been replaced since the start to lose writes to these buckets.
     pub(super) async fn check_no_loss(&self, buckets: &[Bucket], output: Output) -> Outcome<()> {
         let began = Instant::now();
         loop {
             let disks = self.readings.disks().await;
-            let copies = buckets.iter().map(|it| Copies::of(&self.readings.client, &it.settings));
-            let losses = Vec::from_iter(copies.map(|it| disks.loss_since(&self.first_disks, it)));
+            let first_disks = self.readings.first_disks.lock().await.clone();
+            let copies = buckets.iter().map(|it| Copies::of(&disks, &it.settings));
+            let losses = Vec::from_iter(copies.map(|it| disks.loss_since(&first_disks, it)));
             if losses.contains(&Loss::Possible) {
                 let message = "enough of the cluster's disks or nodes were replaced meanwhile to lose keys that had been written";
                 return Err(Failure::new(ExitCode::Unknown, message)
