@@ -266,6 +266,13 @@ impl Verifier {
             "The body does not match Content-MD5."
         );
         let matches = self.expected.iter().chain(&trailer).all(|it| *it == checksum);
+        let of_no_bytes = || Hasher::new(self.algorithm).finish();
+        require!(
+            matches || self.expected.is_none_or(|it| it.value != of_no_bytes()),
+            BadDigest,
+            "The {} checksum is that of an empty body. To presign a URL for an unknown body, name no checksum algorithm.",
+            self.algorithm.name()
+        );
         require!(
             matches,
             BadDigest,

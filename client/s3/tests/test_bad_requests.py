@@ -11,14 +11,14 @@ import select
 import signal
 import socket
 import zlib
-from urllib.parse import urlsplit
+from urllib.parse import quote, urlsplit
 
 import pytest
-from botocore.auth import HmacV1Auth, S3SigV4Auth
+import urllib3
+from botocore.auth import HmacV1Auth, S3SigV4Auth, S3SigV4QueryAuth
 from botocore.awsrequest import AWSRequest
 from botocore.credentials import Credentials
 from harness import KV, MIB, client, code, peak_mib, raw, until
-from urllib3 import encode_multipart_formdata
 
 UNSIGNED_CHUNKS, SIGNED_CHUNKS = "STREAMING-UNSIGNED-PAYLOAD-TRAILER", "STREAMING-AWS4-HMAC-SHA256-PAYLOAD"
 HELLO = {"x-amz-trailer": "x-amz-checksum-crc32", "x-amz-decoded-content-length": "5"}
@@ -116,7 +116,7 @@ def test_a_presigned_put_allows_only_itself(site, s3, gateway, bucket, at, versi
 def test_a_form_is_bounded_and_follows_its_policy(s3, bucket):
     form = s3.generate_presigned_post(bucket, "in/${filename}")
     for fields, expected in [({"acl": "public-read"}, "AccessDenied"), ({"key": "out"}, "AccessDenied"), ({}, 204)]:
-        body, kind = encode_multipart_formdata(form["fields"] | fields | {"file": ("a.txt", b"hello")})
+        body, kind = urllib3.encode_multipart_formdata(form["fields"] | fields | {"file": ("a.txt", b"hello")})
         assert end(begin(form["url"], {"content-type": kind}, len(body), "POST"), body) == expected
     assert s3.get_object(Bucket=bucket, Key="in/a.txt")["Body"].read() == b"hello"
     assert end(begin(form["url"], {"content-type": kind}, 17 * MIB, "POST")) == "EntityTooLarge"
@@ -132,7 +132,7 @@ def test_a_refused_form_stores_nothing(s3, bucket, at):
         ("http://example.com/a\tb", {}, "InvalidArgument"),
     ]:
         fields = form["fields"] | {"success_action_redirect": redirect, "file": ("a", b"hello")}
-        body, kind = encode_multipart_formdata(fields)
+        body, kind = urllib3.encode_multipart_formdata(fields)
         assert end(begin(form["url"], headers | {"content-type": kind}, len(body), "POST"), body) == expected
     assert code(s3.head_object, **at) == "404"
 
@@ -151,7 +151,7 @@ def test_a_refused_form_stores_nothing(s3, bucket, at):
 )
 def test_a_form_refuses_what_it_would_ignore(s3, bucket, query, fields, part_header, expected):
     form = s3.generate_presigned_post(bucket, "key", fields, [fields] if fields else None)
-    body, kind = encode_multipart_formdata(form["fields"] | {"file": ("a", b"hello")})
+    body, kind = urllib3.encode_multipart_formdata(form["fields"] | {"file": ("a", b"hello")})
     body = body.replace(b'filename="a"\r\n', b'filename="a"\r\n' + part_header)
     assert end(begin(form["url"] + query, {"content-type": kind}, len(body), "POST"), body) == expected
 
@@ -240,7 +240,9 @@ def test_an_unusable_certificate_or_key_is_refused_with_its_cause(site):
 def test_a_form_checks_each_content_type_and_is_never_read_as_chunks(s3, bucket):
     form = s3.generate_presigned_post(bucket, "image", Conditions=[["starts-with", "$Content-Type", "image/"]])
     for media, expected in ("image/png,text/html", "AccessDenied"), ("image/png", 204):
-        body, kind = encode_multipart_formdata(form["fields"] | {"Content-Type": media, "file": ("a", b"hello")})
+        body, kind = urllib3.encode_multipart_formdata(
+            form["fields"] | {"Content-Type": media, "file": ("a", b"hello")}
+        )
         assert end(begin(form["url"], {"content-type": kind}, len(body), "POST"), body) == expected
     body, headers = b"5\r\nhello\r\n0\r\n\r\n", {"content-type": kind, "x-amz-content-sha256": UNSIGNED_CHUNKS}
     assert end(begin(form["url"], headers, len(body), "POST"), body) == "MalformedPOSTRequest"
@@ -352,6 +354,17 @@ def test_a_put_that_names_an_algorithm_needs_its_checksum(site, s3, bucket, at):
     assert end(begin(url, {"x-amz-sdk-checksum-algorithm": "SHA256"}, 3), b"new") == 200
 
 
+def test_a_url_that_was_presigned_for_an_empty_body_says_so(site, s3, bucket):
+    empty = quote(base64.b64encode(hashlib.sha256().digest()), safe="")
+    path = f"/{bucket}/key?x-amz-sdk-checksum-algorithm=SHA256&x-amz-checksum-sha256={empty}"
+    request = AWSRequest("PUT", s3.meta.endpoint_url + path)
+    S3SigV4QueryAuth(Credentials(site.key["access_key"], site.key["secret_key"]), "s3", "us-east-1").add_auth(request)
+    answer = urllib3.request("PUT", request.url, body=b"new")
+    assert answer.status == 400
+    assert b"that of an empty body" in answer.data
+    assert end(begin(request.url, {}, 0)) == 200
+
+
 def test_a_checksum_that_would_not_be_verified_is_refused(site, s3, bucket, at):
     s3.put_object(**at, Body=b"old")
     other = hashlib.sha256(b"other")
@@ -376,7 +389,7 @@ def test_a_policy_with_a_condition_beside_its_conditions_is_refused(site, s3, bu
         encoded = base64.b64encode(json.dumps(policy | members).encode())
         signature = base64.b64encode(hmac.digest(site.key["secret_key"].encode(), encoded, "sha1"))
         fields = {"key": "key", "AWSAccessKeyId": site.key["access_key"], "policy": encoded, "signature": signature}
-        body, kind = encode_multipart_formdata(fields | {"file": ("a", b"hello")})
+        body, kind = urllib3.encode_multipart_formdata(fields | {"file": ("a", b"hello")})
         url = f"{s3.meta.endpoint_url}/{bucket}"
         assert end(begin(url, {"content-type": kind}, len(body), "POST"), body) == expected
 
@@ -415,7 +428,7 @@ def test_a_gateway_without_a_terminal_outlives_sighup(site, bucket):
 def test_a_policy_in_wrapped_base64_is_refused_with_that_cause(s3, bucket):
     form = s3.generate_presigned_post(bucket, "key")
     wrapped = base64.encodebytes(base64.b64decode(form["fields"]["policy"]))
-    body, kind = encode_multipart_formdata(form["fields"] | {"policy": wrapped, "file": ("a", b"hello")})
+    body, kind = urllib3.encode_multipart_formdata(form["fields"] | {"policy": wrapped, "file": ("a", b"hello")})
     with begin(form["url"], {"content-type": kind}, len(body), "POST") as connection:
         connection.sendall(body)
         (response := http.client.HTTPResponse(connection)).begin()
