@@ -46,6 +46,13 @@ def table(value):
     return ("key,value\n" + "".join(f"{key},{value}\n" for key in KEYS)).encode()
 
 
+def test_a_failure_names_the_node_that_reaches_no_other(cluster):
+    site = cluster(3)
+    site.kill(["n1", "n2"])
+    said = site.run(KV, "get", "key", "--timeout", "3s", exits=3).stderr
+    assert b"the view of n3" in said
+
+
 def test_an_import_that_keeps_does_not_take_an_unreachable_key_for_absent(cluster):
     site = cluster(3)
     site.kv("bucket", "create", "prices", "--n", 1)

@@ -2,6 +2,7 @@
 //!
 //! Also queries several nodes concurrently, and reports which did not answer.
 
+use std::collections::BTreeSet;
 use std::ffi::OsString;
 use std::future::Future;
 use std::os::unix::ffi::OsStringExt;
@@ -106,11 +107,26 @@ pub(crate) fn causes(error: &OperationError, topology: &Topology) -> Vec<String>
     // A node that stores several fragments is listed once per fragment, so remove the duplicates.
     causes.sort();
     causes.dedup();
+    causes.extend(name_of_reporter(error, topology));
     causes.extend(too_few_members(error, topology));
     if owner_failures(error).iter().any(|failure| failure.cause == OwnerCause::Undelivered) {
         causes.push(UNDELIVERED_ADVICE.to_owned());
     }
     causes
+}
+
+/// Names the node that reports several others as unreachable. It may be the one at fault.
+fn name_of_reporter(error: &OperationError, topology: &Topology) -> Option<String> {
+    let ErrorKind::Answered { node, .. } = &error.kind else { return None };
+    let mut unreachable = BTreeSet::new();
+    for failure in owner_failures(error) {
+        if matches!(failure.cause, OwnerCause::Unreachable | OwnerCause::TimedOut) {
+            unreachable.insert(failure.node);
+        }
+    }
+    (unreachable.len() > 1).then(|| {
+        format!("That is the view of {}, which may itself be cut off.", topology.name_of(*node))
+    })
 }
 
 /// The advice when a quorum is larger than the cluster. No node is at fault then, and waiting does not help.
@@ -299,9 +315,6 @@ fn unavailable_advice(causes: &[OwnerFailure]) -> &'static str {
     }
     if causes.iter().any(|it| it.cause == OwnerCause::Damaged) {
         return "kv status shows which nodes are up. If the error persists, kv repair ls says what to do about damaged copies.";
-    }
-    if causes.iter().filter(|it| it.cause == OwnerCause::Unreachable).count() > 1 {
-        return "That is the view of one node, which may itself be cut off. kv status shows which nodes are up.";
     }
     "kv status shows which nodes are up."
 }
