@@ -16,6 +16,7 @@ pub(crate) mod mirror;
 mod planted;
 mod scan;
 pub(crate) mod write;
+mod write_times;
 
 use std::collections::BTreeSet;
 use std::time::Duration;

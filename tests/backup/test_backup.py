@@ -1653,22 +1653,28 @@ def test_a_backup_by_an_earlier_release_does_not_hide_a_loss(cluster, replaced, 
     assert site.doc("backup", "prune", "repo", "--keep-full", 1)["kept"] == kept
 
 
-@pytest.mark.parametrize(("change", "kept"), [("put", [2]), ("delete", [1, 2]), ("rollback", [1, 2])])
-def test_a_prune_keeps_a_backup_from_before_the_upgrade_if_keys_are_missing_or_older(cluster, change, kept):
+@pytest.mark.parametrize("change", ["put", "delete", "rollback", "old version", "import"])
+def test_a_prune_keeps_a_backup_from_before_the_upgrade_if_keys_are_missing_or_older(cluster, change):
     site = cluster(1)
     site.kv("bucket", "create", "docs", "--rule", "consensus", "--versioning", "enabled")
     revisions = [site.kv("put", "plan", value, "-b", "docs").decode().strip() for value in ("old", "new")]
     commands = {
-        "put": "put b changed",
-        "delete": "delete b",
-        "rollback": f"versions delete plan -b docs --revision {revisions[1]}",
+        "put": ["put b changed", "put plan newest -b docs"],
+        "delete": ["delete b"],
+        "rollback": [f"versions delete plan -b docs --revision {revisions[1]}"],
+        "old version": [f"versions delete plan -b docs --revision {revisions[0]}", "put plan newest -b docs"],
+        "import": ["import second --existing replace"],
     }
-    site.load("default", ["a", "b", "c"])
+    for value in "first", "second":
+        site.load("default", ["a", "b", "c"], value)
+        site.kv("export", value, "-b", "default")
+    site.kv("import", "first", "--existing", "replace")
     site.kv("backup", "create", "repo")
     remove_disks(site.dir / "repo/manifests/1")
-    site.kv(*commands[change].split())
+    for command in commands[change]:
+        site.kv(*command.split())
     site.kv("backup", "create", "repo", "--full")
-    assert site.doc("backup", "prune", "repo", "--keep-full", 1)["kept"] == kept
+    assert site.doc("backup", "prune", "repo", "--keep-full", 1)["kept"] == ([2] if change == "put" else [1, 2])
 
 
 def test_a_restore_that_keeps_brings_back_a_deleted_null_version(cluster):

@@ -232,6 +232,8 @@ def test_a_lost_bucket_that_returns_with_another_rule_is_reported_as_a_loss(clus
     source.kv("bucket", "create", "orders", "--rule", "consensus")
     assert b"the target keeps bucket orders" in source.run(KV, *mirror, exits=7).stderr
     assert len(target.values()) == 20
+    source.kv(*mirror, "--overwrite")
+    assert target.doc("bucket", "show", "orders")["rule"] == "consensus"
 
 
 def test_an_overwrite_that_fails_does_not_accept_a_loss(cluster):

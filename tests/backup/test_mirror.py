@@ -1161,10 +1161,7 @@ def test_the_first_run_after_an_upgrade_keeps_the_keys_that_the_source_lacks(clu
     east.kv("mirror", *to, "--once")
     east.kv("versions", "delete", "plan", "-b", "docs", "--revision", revisions[1])
     east.kv("versions", "delete", "draft", "-b", "docs", "--revision", draft)
-    # Release 2c35ca4 has none of these files.
-    for file in (east.dir / "mirror-state").iterdir():
-        if file.suffix in (".disks", ".catalog-disks", ".target-disks"):
-            file.unlink()
+    forget_disks(east)
     east.kv("delete", "gone")
     east.kv("put", "changed", "new")
     for _ in range(2):
@@ -1198,8 +1195,7 @@ def test_the_first_run_after_an_upgrade_keeps_settings_that_differ(cluster):
     east.kv("put", "today", "x", "-b", "logs")
     east.kv("mirror", *to, "--once")
     east.kv("bucket", "delete", "empty")
-    for file in (east.dir / "mirror-state").glob("*disks"):
-        file.unlink()
+    forget_disks(east)
     east.kv("bucket", "set", "logs", "--ttl", "1d")
     for _ in range(2):
         assert b"keeps bucket logs" in east.run(KV, "mirror", *to, "--once", exits=7).stderr
@@ -1208,11 +1204,78 @@ def test_the_first_run_after_an_upgrade_keeps_settings_that_differ(cluster):
     east.kv("bucket", "create", "empty", "--ttl", "2d")
     east.kv("mirror", *to, "--once")
 
-    east.replace_disks(["n1"])
-    east.eventually("status")
-    east.kv("bucket", "set", "logs", "--ttl", "1h")
+
+def forget_disks(site):
+    """Makes a mirror's state like that of release 2c35ca4."""
+    for file in (site.dir / "mirror-state").glob("*disks"):
+        file.unlink()
+
+
+def test_the_first_run_after_an_upgrade_keeps_writes_that_the_source_may_have_lost(cluster):
+    east, west = cluster(1), cluster(1)
+    mirror = "mirror", *west.as_target(), "--once"
+    east.kv("put", "imported", "restored")
+    east.kv("export", "restored")
+    east.kv("put", "imported", "bad")
+    east.kv("export", "bad")
+    east.kv("import", "restored", "--existing", "replace")
+    east.kv("bucket", "create", "docs", "--rule", "consensus", "--versioning", "enabled")
+    revisions = [east.kv("put", "plan", value, "-b", "docs").decode().strip() for value in ("1", "2")]
+    east.kv("bucket", "create", "hits", "--rule", "counter")
+    east.kv("counter", "add", "page", 1, "-b", "hits")
+    east.kv("put", "changed", "old")
+    east.kv(*mirror)
+    forget_disks(east)
+    # A loss has these effects: an import is undone, and a version is missing beneath a newer one.
+    east.kv("import", "bad", "--existing", "replace")
+    east.kv("versions", "delete", "plan", "-b", "docs", "--revision", revisions[1])
+    east.kv("put", "plan", "3", "-b", "docs")
+    east.kv("counter", "add", "page", 1, "-b", "hits")
+    east.kv("put", "changed", "new")
+    for _ in range(2):
+        lost = json.loads(east.run(KV, *mirror, "--json", exits=7).stderr.splitlines()[-1])["error"]["lost"]
+        assert sorted(lost) == ["imported of bucket default", "plan of bucket docs"]
+    assert west.values("-b", "default") == {"changed": ["new"], "imported": ["restored"]}
+    assert west.history("plan", "docs") == [b"1", b"2"]
+    east.kv(*mirror, "--overwrite")
+    assert west.export() == east.export()
+
+
+def test_the_first_run_after_an_upgrade_names_a_bucket_that_the_source_lacks(cluster):
+    east, west = cluster(1), cluster(1)
+    mirror = "mirror", *west.as_target(), "--once"
+    for name in "lost", "removed", "later":
+        east.kv("bucket", "create", name)
+        east.kv("put", "key", "x", "-b", name)
+    east.kv(*mirror)
+    forget_disks(east)
+    for site, name in (east, "lost"), (east, "removed"), (west, "removed"):
+        site.kv("bucket", "delete", name, "--force", "--yes")
+    for _ in range(2):
+        said = east.run(KV, *mirror, exits=7).stderr
+        assert b"keeps bucket lost" in said
+        assert b"keeps bucket removed" not in said
+    east.kv(*mirror, "--overwrite")
+    east.kv("bucket", "delete", "later", "--force", "--yes")
+    for _ in range(2):
+        east.kv(*mirror)
+    assert west.kv("get", "key", "-b", "lost") == b"x"
+
+
+def test_settings_whose_disks_are_unknown_are_not_copied(cluster):
+    east, west = cluster(1), cluster(1)
+    mirror = "mirror", *west.as_target(), "--once"
+    east.kv("bucket", "create", "logs", "--ttl", "300d")
+    east.kv("put", "today", "x", "-b", "logs")
+    east.kv(*mirror)
+    # The advice for a damaged file is to delete it.
     (east.dir / "mirror-state/logs.catalog-disks").unlink()
-    assert b"keeps bucket logs" in east.run(KV, "mirror", *to, "--once", exits=None).stderr
+    east.kv("bucket", "set", "logs", "--ttl", "1h")
+    for _ in range(2):
+        assert b"keeps bucket logs" in east.run(KV, *mirror, exits=7).stderr
+    east.kv(*mirror, "--overwrite")
+    east.kv("bucket", "set", "logs", "--ttl", "2h")
+    east.kv(*mirror)
 
 
 def test_a_mirror_that_ran_during_an_upgrade_keeps_the_keys_that_the_source_lacks(cluster):

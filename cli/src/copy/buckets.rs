@@ -51,9 +51,7 @@ pub(super) fn refusal_of_s3_state(state: &Bucket) -> Failure {
 pub(super) async fn find(target: &Client, wanted: &Bucket) -> Outcome<Option<Bucket>> {
     let found = show(target, &wanted.name).await?;
     if let Some(found) = &found {
-        check_rule(found, wanted).map_err(|failure| {
-            failure.advise("The target is the cluster that you restore to. --into restores a bucket under another name.")
-        })?;
+        check_rule(found, wanted)?;
     }
     Ok(found)
 }

@@ -435,6 +435,14 @@ pub(super) struct LayoutHistory {
 }
 
 impl LayoutHistory {
+    /// Each owner's disk in its last answer.
+    pub(super) fn last_seen(&self) -> OwnerDisks {
+        let Some((_, previous)) = &self.previous else { return OwnerDisks::default() };
+        let mut disks = previous.of_owners();
+        disks.fill_in(&OwnerDisks { ids: previous.last_seen.clone(), ..OwnerDisks::default() });
+        disks
+    }
+
     /// Takes each reading, and adds what the earlier ones have shown.
     pub(super) fn complete(&mut self, disks: &mut Disks) {
         if let Some((_, previous)) = &self.previous {
@@ -472,6 +480,15 @@ impl LayoutHistory {
         if disks.ids.values().any(|id| *id != UNSEEN) {
             self.previous = Some((Instant::now(), disks.clone()));
         }
+    }
+}
+
+#[cfg(test)]
+impl Disks {
+    /// One node has reported its disk, and another runs an older release.
+    pub(super) fn half_upgraded() -> Disks {
+        let ids = DiskIds::from([("upgraded".to_owned(), 1)]);
+        Disks { ids, has_node_without_id: true, ..Disks::default() }
     }
 }
 

@@ -113,8 +113,8 @@ async fn export(options: &ExportArguments, output: Output) -> Outcome<ExitCode> 
             names.join(", ")
         ));
     }
-    let nodes = FollowedNodes::follow(&client).await;
-    nodes.warn_of_missed_writes(output);
+    let nodes = FollowedNodes::follow(&client, super::STATUS_PATIENCE).await;
+    nodes.warn_of_unseen_writes("Writes that it has not passed on may be missing.", output);
     let total = match output.is_watched() {
         true => Some(count(&client, &buckets, options).await?),
         false => None,
@@ -453,8 +453,13 @@ enum Destination {
     Stdout,
     /// A device or pipe.
     Stream(File),
-    /// A new file, which replaces the old one when the export ends.
-    File(NamedTempFile, PathBuf),
+    /// A new file, which replaces the one at `path` when the export ends.
+    File {
+        file: NamedTempFile,
+        path: PathBuf,
+        /// Otherwise it is in the temporary directory, and stays private: the old file's permissions may rely on its directory's.
+        is_beside: bool,
+    },
 }
 
 impl Sink {
@@ -468,9 +473,9 @@ impl Sink {
                 Destination::open(path).map_err(|error| Failure::file("write", path, &error))?
             }
         };
-        let can_truncate = matches!(destination, Destination::File(..));
+        let can_truncate = matches!(destination, Destination::File { .. });
         let removal = match &destination {
-            Destination::File(file, _) => {
+            Destination::File { file, .. } => {
                 Some(RemovalOnSignal::of(file.path()).map_err(cannot_watch)?)
             }
             _ => None,
@@ -528,16 +533,16 @@ impl Destination {
         let folder = folder.unwrap_or(Path::new("."));
         // Check the directory first: an error from creating the temporary file would name a path that the user has never seen.
         fs::metadata(folder)?;
-        let file = match temporary_file(folder, &path) {
+        let (file, is_beside) = match temporary_file(folder, &path) {
             // The file is writable, but its directory is not.
-            Err(error) if is_forbidden(&error) && path.exists() => NamedTempFile::new()?,
-            file => file.map_err(|error| error.kind())?,
+            Err(error) if is_forbidden(&error) && path.exists() => (NamedTempFile::new()?, false),
+            file => (file.map_err(|error| error.kind())?, true),
         };
-        Ok(Destination::File(file, path))
+        Ok(Destination::File { file, path, is_beside })
     }
 
     fn truncate(&mut self, bytes: u64) -> io::Result<()> {
-        let Destination::File(file, _) = self else {
+        let Destination::File { file, .. } = self else {
             return Err(io::ErrorKind::NotSeekable.into());
         };
         file.as_file().set_len(bytes)?;
@@ -546,7 +551,7 @@ impl Destination {
 
     /// Whether the older file has over ten times the new export's size, or has keys while that has none.
     fn replaces_much_more(&self, keys: u64, bytes: u64) -> Outcome<bool> {
-        let Destination::File(_, path) = self else { return Ok(false) };
+        let Destination::File { path, .. } = self else { return Ok(false) };
         let older =
             metadata_if_present(path).map_err(|error| Failure::file("write", path, &error))?;
         let Some(older) = older else { return Ok(false) };
@@ -561,7 +566,7 @@ impl Destination {
     /// Moves the finished export to its path. If it `lacks_values`, an existing file at that path may hold their last copy, so that file is
     /// kept under another name, which is returned.
     fn persist(self, lacks_values: bool) -> Outcome<Option<PathBuf>> {
-        let Destination::File(mut file, path) = self else { return Ok(None) };
+        let Destination::File { mut file, path, is_beside } = self else { return Ok(None) };
         let unwritable = |error| Failure::file("write", &path, &error);
         let mut older = None;
         if lacks_values && path.try_exists().map_err(unwritable)? {
@@ -572,7 +577,7 @@ impl Destination {
                 )
             })?;
         }
-        let error = match replace(file.as_file(), Some(file.path()), &path) {
+        let error = match replace(file.as_file(), is_beside.then(|| file.path()), &path) {
             Ok(is_renamed) => {
                 file.disable_cleanup(is_renamed);
                 return Ok(older);
@@ -665,7 +670,7 @@ impl Write for Destination {
             Destination::Stdout => io::stdout().write(bytes),
             Destination::Stream(file) => file.write(bytes),
             // The temporary file's own `write` would hide the error's number behind its path.
-            Destination::File(file, _) => file.as_file().write(bytes),
+            Destination::File { file, .. } => file.as_file().write(bytes),
         }
     }
 
@@ -673,7 +678,7 @@ impl Write for Destination {
         match self {
             Destination::Stdout => io::stdout().flush(),
             Destination::Stream(file) => file.flush(),
-            Destination::File(file, _) => file.flush(),
+            Destination::File { file, .. } => file.flush(),
         }
     }
 }

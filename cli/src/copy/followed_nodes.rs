@@ -1,4 +1,4 @@
-//! Follows what a cluster's nodes report during a restore, an import or an export.
+//! Follows what a cluster's nodes report during a backup, a restore, an import or an export.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -11,7 +11,6 @@ use tokio::task::JoinSet;
 use tokio::time::sleep;
 
 use crate::connect::reports::nodes_with_unseen_writes;
-use crate::copy::STATUS_PATIENCE;
 use crate::copy::disks::{
     Copies, Disks, FOLLOW_EVERY, LayoutHistory, Loss, OwnerDisks, current_statuses,
 };
@@ -24,6 +23,9 @@ const SILENCE_PATIENCE: Duration = Duration::from_secs(20);
 
 const ASK_EVERY: Duration = Duration::from_millis(500);
 
+/// A restore or an import compares its values only with those that it can read.
+pub(super) const UNCOMPARED_WRITES: &str = "Writes and deletes that it has not passed on are not taken into account, so repeat this command when kv status is healthy.";
+
 pub(super) struct FollowedNodes {
     readings: Arc<Readings>,
     /// Dropping it ends the task.
@@ -32,6 +34,8 @@ pub(super) struct FollowedNodes {
 
 struct Readings {
     client: Client,
+    /// How long a reading waits for a node's status.
+    patience: Duration,
     /// The nodes' statuses at the start.
     first: Vec<(NodeId, Option<StatusDone>)>,
     first_at: Instant,
@@ -44,7 +48,7 @@ impl Readings {
     /// The disks now. A node that has kept running keeps its first id, although replacing a corrupt record gives it another.
     async fn disks(&self) -> Disks {
         let elapsed_ms = self.first_at.elapsed().as_millis() as u64;
-        let mut current = current_statuses(&self.client, STATUS_PATIENCE).await;
+        let mut current = current_statuses(&self.client, self.patience).await;
         for (node, status) in &mut current {
             let first = self.first.iter().find(|(other, _)| other == node);
             if let (Some(status), Some((_, Some(first)))) = (status, first)
@@ -69,8 +73,8 @@ impl Readings {
 
 impl FollowedNodes {
     /// Call this before the first read or write.
-    pub(super) async fn follow(client: &Client) -> FollowedNodes {
-        let first = current_statuses(client, STATUS_PATIENCE).await;
+    pub(super) async fn follow(client: &Client, patience: Duration) -> FollowedNodes {
+        let first = current_statuses(client, patience).await;
         let mut disks = Disks::of(client, &first);
         let mut history = LayoutHistory::default();
         history.complete(&mut disks);
@@ -78,6 +82,7 @@ impl FollowedNodes {
         let first_disks = if has_answer { disks.of_owners() } else { OwnerDisks::default() };
         let readings = Arc::new(Readings {
             client: client.clone(),
+            patience,
             first,
             first_at: Instant::now(),
             first_disks: Mutex::new(first_disks),
@@ -86,20 +91,21 @@ impl FollowedNodes {
         FollowedNodes { _following: JoinSet::from_iter([readings.clone().follow()]), readings }
     }
 
-    /// A restore or an import compares its values only with those that it can read.
-    pub(super) fn warn_of_late_writes(&self, output: Output) {
+    /// Warns of each node that may have writes that no read finds, and adds what follows from that.
+    pub(super) fn warn_of_unseen_writes(&self, consequence: &str, output: Output) {
         for node in nodes_with_unseen_writes(&self.readings.client, &self.readings.first) {
-            output.warn(&format!(
-                "{node}. Writes and deletes that it has not passed on are not taken into account, so repeat this command when kv status is healthy."
-            ));
+            output.warn(&format!("{node}. {consequence}"));
         }
     }
 
-    /// An export has only the values that it can read.
-    pub(super) fn warn_of_missed_writes(&self, output: Output) {
-        for node in nodes_with_unseen_writes(&self.readings.client, &self.readings.first) {
-            output.warn(&format!("{node}. Writes that it has not passed on may be missing."));
+    /// Each node's disk in its first answer, and in its last one. A node that has answered late may have served reads too.
+    pub(super) async fn first_and_last_disks(&self) -> (OwnerDisks, OwnerDisks) {
+        let has_unseen_disk = self.readings.first_disks.lock().await.has_unseen_disk();
+        if has_unseen_disk {
+            self.readings.disks().await;
         }
+        let first = self.readings.first_disks.lock().await.clone();
+        (first, self.readings.history.lock().await.last_seen())
     }
 
     /// Fails if enough disks have been replaced since the start to lose writes to these buckets.

@@ -34,7 +34,7 @@ use tokio::sync::mpsc;
 
 use crate::connect::connect;
 use crate::copy::buckets::creation_failed;
-use crate::copy::followed_nodes::FollowedNodes;
+use crate::copy::followed_nodes::{FollowedNodes, UNCOMPARED_WRITES};
 use crate::copy::import::input::InputFile;
 use crate::copy::import::keys::{Keys, Wanted};
 use crate::copy::import::lines::Wrong;
@@ -221,8 +221,8 @@ pub(crate) async fn run(options: &ImportArguments, output: Output) -> Outcome<Ex
     }
     // Cluster time decides which values have expired.
     client.confirm_time().await;
-    let nodes = FollowedNodes::follow(&client).await;
-    nodes.warn_of_late_writes(output);
+    let nodes = FollowedNodes::follow(&client, super::STATUS_PATIENCE).await;
+    nodes.warn_of_unseen_writes(UNCOMPARED_WRITES, output);
     let target = |bucket: &Bucket| {
         let target = options.target(&client, bucket, keys.source.is_table());
         (bucket.name.clone(), Arc::new(target))

@@ -229,15 +229,6 @@ pub(crate) fn is_lasting(versions: &[KeyVersion], now_ms: u64) -> bool {
     has_value(versions) && !expires_soon(versions, now_ms)
 }
 
-pub(crate) fn latest_write_ms(versions: &[KeyVersion]) -> Option<u64> {
-    versions.iter().filter_map(|it| it.value.about.written_ms).max()
-}
-
-/// Whether a key's latest write is earlier than that of its copy, as after a rollback or a lost write.
-pub(crate) fn is_older_than(versions: &[KeyVersion], copy_written_ms: Option<u64>) -> bool {
-    latest_write_ms(versions).is_some_and(|written_ms| Some(written_ms) < copy_written_ms)
-}
-
 /// Whether a key may have no [value](has_value), if its versions have this size. A listing cannot tell markers from empty values.
 pub(crate) fn may_be_only_markers(bucket: &Bucket, value_bytes: u64) -> bool {
     value_bytes == 0 && bucket.settings.versioning() != Versioning::Off

@@ -234,7 +234,7 @@ pub(crate) fn metadata_if_present(path: &Path) -> io::Result<Option<fs::Metadata
     }
 }
 
-/// Replaces `path` with a finished file, whose name is `from` if it has one. Returns whether it was renamed.
+/// Replaces `path` with a finished file, whose name is `from` if it is in the same directory. Returns whether it was renamed.
 ///
 /// The old file is overwritten in place instead if it has hard links, is a mount point, or has an owner that cannot be preserved.
 ///
@@ -242,8 +242,7 @@ pub(crate) fn metadata_if_present(path: &Path) -> io::Result<Option<fs::Metadata
 /// The file cannot be written or moved.
 pub(crate) fn replace(mut file: &File, from: Option<&Path>, path: &Path) -> io::Result<bool> {
     let old = metadata_if_present(path)?;
-    // A file in another directory stays private. The old one's permissions may rely on those of its directory.
-    if let Some(from) = from.filter(|from| is_beside(from, path))
+    if let Some(from) = from
         && old.as_ref().is_none_or(|old| prepare_rename(file, path, old))
     {
         file.sync_all()?;
@@ -266,12 +265,6 @@ pub(crate) fn replace(mut file: &File, from: Option<&Path>, path: &Path) -> io::
         .and_then(|bytes| target.set_len(bytes))
         .and_then(|()| target.sync_all());
     overwritten.map(|()| false).map_err(|error| io::Error::other(PartlyOverwritten(error)))
-}
-
-/// Whether a name comes from [`beside`] for this path.
-fn is_beside(name: &Path, path: &Path) -> bool {
-    let bytes_of = |path: &Path| path.file_name().unwrap_or_default().as_bytes().to_vec();
-    bytes_of(name).starts_with(&bytes_of(&beside(path, "")))
 }
 
 /// Gives `file` the owner and permissions of the `old` file at `path`. Returns whether a rename may replace that file.

@@ -14,10 +14,8 @@ use kvorum_client::{Client, pinned_names};
 use kvorum_protocol::codec::{Wire, Writer, encode};
 use kvorum_protocol::message::{Bucket, KeyVersions};
 use kvorum_protocol::{BucketName, ContentHash, ErrorClass, Versioning};
-use tokio::time::sleep;
 
 use crate::connect::find_and_connect;
-use crate::connect::reports::nodes_with_unseen_writes;
 use crate::copy::backup::chain::{
     Chain, Chunk, Counts, Cursor, FORMAT, File, Manifest, SavedBucket, Scope, hex, parts_of,
 };
@@ -25,7 +23,7 @@ use crate::copy::backup::location::Location;
 use crate::copy::backup::loss_check::{LossCheck, Survivors};
 use crate::copy::backup::repository::Repository;
 use crate::copy::backup::source::{Read, Reuse, Source, Stored};
-use crate::copy::disks::{Disks, FOLLOW_EVERY, OwnerDisks, current_statuses};
+use crate::copy::followed_nodes::FollowedNodes;
 use crate::copy::planted::Planted;
 use crate::copy::scan::{ABSENT, Batch, KeyRange, lower, retry};
 use crate::copy::write::target::needs_versioning;
@@ -129,15 +127,19 @@ async fn attempt(
         Some(previous) => check_source(client, &buckets, previous, output).await?,
         None => repository.check_can_commit(output).await?,
     }
-    let mut disks = read_disks(client, options, output).await;
+    let nodes = FollowedNodes::follow(client, options.connection.timeout).await;
+    nodes.warn_of_unseen_writes(
+        "Writes that it has not passed on may be only in the next backup.",
+        output,
+    );
     if options.buckets.is_empty() && has_token && !output.is_json() {
         name_buckets(&buckets, output);
     }
 
     let mut backup = Backup::new(chain, number, is_shortened, options, output);
     let saving = async {
-        let saving = backup.save_all(client, buckets, &scope.prefix, options);
-        let (saved, seen) = following_disks(client, options, &mut disks, saving).await?;
+        let saved = backup.save_all(client, buckets, &scope.prefix, options).await?;
+        let (disks, seen) = nodes.first_and_last_disks().await;
         let follows_loss = match &last_readable {
             Some(previous) => {
                 backup.loss_check(client, options, damage).run(previous, &seen).await?
@@ -145,15 +147,16 @@ async fn attempt(
             None => warn_if_uncompared(number, output),
         };
         repository.check_written(number).await?;
-        Ok((saved, follows_loss))
+        Ok((saved, disks, follows_loss))
     };
-    let (saved, follows_loss) = match unless_overtaken(&repository, number, saving.await).await {
-        Ok(saved) => saved,
-        Err(failure) => {
-            backup.remove_files().await;
-            return Err(failure);
-        }
-    };
+    let (saved, disks, follows_loss) =
+        match unless_overtaken(&repository, number, saving.await).await {
+            Ok(saved) => saved,
+            Err(failure) => {
+                backup.remove_files().await;
+                return Err(failure);
+            }
+        };
     let Backup { chain, is_full, counts, progress, worst, .. } = backup;
     let base = if is_full { None } else { chain.manifests.first() };
     let manifest = Manifest {
@@ -175,49 +178,6 @@ async fn attempt(
     commit(&repository, &manifest, output).await?;
     warn_of_same_cluster(client, &options.location, number, output).await;
     report(&manifest, worst, progress, output)
-}
-
-/// Also warns of the nodes whose writes the backup may miss.
-async fn read_disks(client: &Client, options: &CreateArguments, output: Output) -> OwnerDisks {
-    let statuses = current_statuses(client, options.connection.timeout).await;
-    for node in nodes_with_unseen_writes(client, &statuses) {
-        output.warn(&format!(
-            "{node}. Writes that it has not passed on may be only in the next backup."
-        ));
-    }
-    Disks::of(client, &statuses).of_owners()
-}
-
-/// Runs `saving`, and returns its result with each node's disk in its last answer. The `first` disks get those of the nodes that answer
-/// late, because the backup may have keys that only they hold.
-async fn following_disks<T>(
-    client: &Client,
-    options: &CreateArguments,
-    first: &mut OwnerDisks,
-    saving: impl Future<Output = Outcome<T>>,
-) -> Outcome<(T, OwnerDisks)> {
-    let mut last = first.clone();
-    let read = async |first: &mut OwnerDisks, last: &mut OwnerDisks| {
-        let statuses = current_statuses(client, options.connection.timeout).await;
-        let mut current = Disks::of(client, &statuses).of_owners();
-        first.fill_in(&current);
-        current.fill_in(last);
-        *last = current;
-    };
-    let following = async {
-        loop {
-            sleep(FOLLOW_EVERY).await;
-            read(first, &mut last).await;
-        }
-    };
-    let saved = tokio::select! {
-        saved = saving => saved?,
-        never = following => never,
-    };
-    if first.has_unseen_disk() {
-        read(first, &mut last).await;
-    }
-    Ok((saved, last))
 }
 
 /// For a backup without a readable predecessor. Returns whether there are earlier ones, which may have what the cluster has lost since.

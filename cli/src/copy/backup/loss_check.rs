@@ -7,17 +7,17 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use kvorum_client::Client;
-use kvorum_protocol::Key;
 use kvorum_protocol::message::{Bucket, KeyVersions};
+use kvorum_protocol::{Key, Versioning};
 
 use crate::copy::backup::chain::{Chain, Manifest, SavedBucket};
 use crate::copy::disks::{Copies, Disks, Loss, OwnerDisks, current_statuses};
 use crate::copy::planted::Planted;
 use crate::copy::scan::{
-    ABSENT, BATCH_KEYS, KeyRange, expires_soon, has_value, is_lasting, is_older_than,
-    latest_write_ms, may_be_only_markers,
+    ABSENT, BATCH_KEYS, KeyRange, expires_soon, has_value, is_lasting, may_be_only_markers,
 };
 use crate::copy::write::target::drop_expired;
+use crate::copy::write_times::WriteTimes;
 use crate::copy::{GUARDED_DELETES, is_same_cluster};
 use crate::terminal::encoding::{for_this_cluster, quoted};
 use crate::terminal::exit_code::ExitCode;
@@ -255,6 +255,7 @@ impl LossCheck<'_> {
                 prefix: Bytes::new(),
                 patience: self.patience,
             };
+            let versioning = bucket.settings.versioning();
             let mut cursor = self.chain.cursor(&bucket.name, &range.prefix);
             let mut keys = Vec::new();
             let mut expiring = Vec::new();
@@ -264,7 +265,7 @@ impl LossCheck<'_> {
                 if is_lasting(&entry.versions, now_ms) {
                     values.lasting += 1;
                     values.deleted += u64::from(entry.versions[0].is_marker);
-                    keys.push((entry.key.detached(), digest, latest_write_ms(&entry.versions)));
+                    keys.push((entry.key.detached(), digest, WriteTimes::of(&entry.versions)));
                 } else if has_value(&entry.versions) {
                     expiring.push((entry.key.detached(), digest));
                 }
@@ -272,10 +273,11 @@ impl LossCheck<'_> {
                     values.add_expiring(&range, std::mem::take(&mut expiring)).await;
                 }
                 if keys.len() == BATCH_KEYS {
-                    values.add_survivors(&range, std::mem::take(&mut keys)).await?;
+                    let keys = std::mem::take(&mut keys);
+                    values.add_survivors(&range, keys, previous.began_ms, versioning).await?;
                 }
             }
-            values.add_survivors(&range, keys).await?;
+            values.add_survivors(&range, keys, previous.began_ms, versioning).await?;
             values.add_expiring(&range, expiring).await;
         }
         Ok(values)
@@ -295,7 +297,7 @@ struct PreviousValues {
     corrupt: u64,
     /// The surviving ones that were written again as a lease is. A lock's holder does that in an emptied cluster too.
     renewed: u64,
-    /// The surviving ones whose latest write is earlier than in the backup.
+    /// The surviving ones whose write times suggest that they have lost a write.
     older: u64,
     /// The keys that expire soon, and that the cluster has unchanged.
     expiring: u64,
@@ -310,14 +312,16 @@ impl PreviousValues {
         }
     }
 
-    /// Reads lasting keys from the cluster, each given with its previous digest and the time of its latest write.
+    /// Reads lasting keys from the cluster, each given with its digest and write times in the backup that began at `saved_ms`.
     async fn add_survivors(
         &mut self,
         range: &KeyRange,
-        saved: Vec<(Key, u128, Option<u64>)>,
+        saved: Vec<(Key, u128, WriteTimes)>,
+        saved_ms: u64,
+        versioning: Versioning,
     ) -> Outcome<()> {
         let keys = Vec::from_iter(saved.iter().map(|(key, ..)| key.clone()));
-        for ((key, digest, written_ms), state) in saved.into_iter().zip(range.read(&keys).await) {
+        for ((key, digest, saved_times), state) in saved.into_iter().zip(range.read(&keys).await) {
             let state = match state {
                 Err(failure) if failure.code() != ExitCode::NotFound => range.read_one(&key).await,
                 state => state,
@@ -327,8 +331,11 @@ impl PreviousValues {
                     let lease_end_ms = range.client.time_ms() + LEASE_MS;
                     let mut ends = state.versions.iter().map(|it| it.value.expires_at_ms);
                     let expires = ends.all(|end| end.is_some_and(|at_ms| at_ms <= lease_end_ms));
+                    let times = WriteTimes::of(&state.versions);
+                    let is_explained = state.digest == digest
+                        || times.explain_difference(&saved_times, saved_ms, versioning);
                     self.surviving += 1;
-                    self.older += u64::from(is_older_than(&state.versions, written_ms));
+                    self.older += u64::from(times.are_older_than(&saved_times) || !is_explained);
                     self.renewed += u64::from(expires && state.digest != digest);
                 }
                 Ok(_) => {}

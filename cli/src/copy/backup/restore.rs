@@ -16,11 +16,12 @@ use kvorum_protocol::{ACL_TAG, BucketName, Key, MergeRule, Versioning};
 use serde::Serialize;
 
 use crate::connect::connect_with;
+use crate::copy::STATUS_PATIENCE;
 use crate::copy::backup::chain::{Chain, Manifest, SavedBucket, parts_of};
 use crate::copy::backup::choice::Choice;
 use crate::copy::backup::location::Location;
 use crate::copy::backup::maintain::warn_of_losses;
-use crate::copy::followed_nodes::FollowedNodes;
+use crate::copy::followed_nodes::{FollowedNodes, UNCOMPARED_WRITES};
 use crate::copy::planted::Planted;
 use crate::copy::scan::{ABSENT, Batch, KeyRange, lower};
 use crate::copy::write::target::{Copier, Wanted, Written, drop_expired, needs_versioning};
@@ -121,9 +122,9 @@ pub(crate) async fn run(options: &RestoreArguments, output: Output) -> Outcome<E
         ));
     }
     warn_of_losses(&repository, backup, output).await;
-    let nodes = FollowedNodes::follow(&restore.client).await;
+    let nodes = FollowedNodes::follow(&restore.client, STATUS_PATIENCE).await;
     if options.existing.is_some() || options.delete {
-        nodes.warn_of_late_writes(output);
+        nodes.warn_of_unseen_writes(UNCOMPARED_WRITES, output);
     }
     let mut tally = Tally { backup, ..Tally::default() };
     let mut targets = Vec::new();
@@ -286,9 +287,11 @@ impl Restore<'_> {
     }
 
     async fn check_target(&self, saved: &SavedBucket) -> Outcome<Option<Bucket>> {
-        let Some(found) = buckets::find(&self.client, &self.wanted(saved)).await? else {
-            return Ok(None);
-        };
+        let wanted = self.wanted(saved);
+        let Some(found) = buckets::show(&self.client, &wanted.name).await? else { return Ok(None) };
+        buckets::check_rule(&found, &wanted).map_err(|failure| {
+            failure.advise("The target is the cluster that you restore to. --into restores a bucket under another name.")
+        })?;
         let has_versions = saved.bucket.settings.versioning() != Versioning::Off;
         let has_versioning = found.settings.versioning() != Versioning::Off;
         if has_versions && !has_versioning && !self.replaces_bucket() {

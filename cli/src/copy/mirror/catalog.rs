@@ -218,13 +218,22 @@ impl Mirror<'_> {
         let listed_at = Instant::now();
         let listed = BTreeSet::from_iter(listed.iter().map(|bucket| &bucket.name));
         let chosen = &self.options.buckets;
-        for name in self.state.buckets_with_catalog_disks()? {
+        for name in self.state.known_buckets()? {
             let is_chosen = chosen.is_empty() || chosen.contains(&name);
             if !is_chosen || listed.contains(&name) {
                 continue;
             }
+            let guard = self.settings_guard(&name)?;
+            if guard.is_deleted() {
+                continue;
+            }
             let disks = self.nodes.source_disks_quickly(listed_at).await;
-            match self.settings_guard(&name)?.may_have_lost_writes(&disks) {
+            let may_be_lost = if guard.is_new() {
+                self.has_copy_with_unknown_disks(&name, &disks).await
+            } else {
+                guard.may_have_lost_writes(&disks)
+            };
+            match may_be_lost {
                 Ok(false) => self.forget_deleted_bucket(&name, &disks)?,
                 Ok(true) if self.options.accepts_losses() => self.state.accept_absence(&name)?,
                 Ok(true) | Err(_) if self.state.is_absence_accepted(&name)? => {}
@@ -419,11 +428,28 @@ impl Mirror<'_> {
         if self.must_accept(&source.name) {
             guard.assume(&self.first_disks);
         }
-        // After an upgrade, or the removal of a damaged file, only the keys' guard can tell.
-        if guard.is_new() {
+        if guard.is_deleted() {
             return self.may_have_lost_keys(source).await;
         }
-        guard.may_have_lost_writes(&self.nodes.source_disks(Instant::now()).await)
+        let disks = self.nodes.source_disks(Instant::now()).await;
+        if !guard.is_new() {
+            return guard.may_have_lost_writes(&disks);
+        }
+        Ok(!guard.is_assumed() && self.has_copy_with_unknown_disks(&source.name, &disks).await?)
+    }
+
+    /// For a bucket without a record of its settings' disks: whether the mirror has copied keys of it. The record is then missing because of
+    /// an upgrade, or because the operator has deleted a damaged file.
+    async fn has_copy_with_unknown_disks(&self, name: &BucketName, disks: &Disks) -> Outcome<bool> {
+        let keys_guard = LossGuard::open(self.state.disks(name)?, BucketSettings::default())?;
+        if keys_guard.is_new() && !keys_guard.may_have_missed_loss(disks) {
+            return Ok(false);
+        }
+        let copies = buckets::remaining(&self.target, &self.options.buckets).await?;
+        if copies.iter().all(|copy| copy.name != *name) {
+            return Ok(false);
+        }
+        Ok(!Mirror::range(&self.target, name).is_empty().await?)
     }
 
     /// Whether the target has keys that the source's bucket, or an earlier one of its name, may have lost. Keys may have fewer copies than
@@ -472,6 +498,9 @@ impl Mirror<'_> {
                 || is_copy && self.may_have_lost_keys(wanted).await?
             {
                 return Ok(InTarget::OfLostBucket);
+            }
+            if is_copy && self.must_accept(&wanted.name) {
+                return Ok(InTarget::Outdated(found));
             }
             return Err(failure);
         }
@@ -566,7 +595,7 @@ impl Mirror<'_> {
                 bucket.guard.assume_if_new(if is_later { disks } else { &self.first_disks })?;
             }
             bucket.guard.set_deleted(false)?;
-            bucket.suspect_earlier_loss(disks);
+            bucket.suspect_earlier_loss(disks)?;
             if let Some(stopped) = stopped {
                 self.status.note_stopped(&source.name, stopped);
             }

@@ -1,39 +1,51 @@
 //! Keeps a mirror from copying a loss that happened before it knew the source's disks.
 //!
 //! Earlier releases neither report nor remember disks. After an upgrade, a key that only the target has may have been deleted in the
-//! source, or lost. One that is older in the source may have been rolled back, or have lost a write. So the target keeps such keys until
-//! all nodes are upgraded, and a scan finds none or `--once --overwrite` accepts the source.
+//! source, or lost. One whose difference no [new write](crate::copy::write_times) explains may have been rolled back, or have lost a
+//! write. So the target keeps such keys until all nodes are upgraded, and a scan finds none or `--once --overwrite` accepts the source.
 //!
-//! A node's report proves no change: a refused put or a rebuild causes one too. So a reported delete is copied only if a scan of this run
-//! has found the key in the source.
+//! A node's report proves no change: a refused put or a rebuild causes one too. So such a change is copied only if a scan of this run
+//! has found the key equal before.
 
 use kvorum_protocol::message::{KeyState, KeyVersions};
 
 use crate::copy::disks::Disks;
 use crate::copy::mirror::bucket::BucketMirror;
-use crate::copy::scan::{is_lasting, is_older_than, latest_write_ms};
+use crate::copy::mirror::state::modified_ms;
+use crate::copy::scan::is_lasting;
+use crate::copy::write_times::WriteTimes;
 use crate::terminal::failure::Outcome;
 
 impl BucketMirror {
     /// Call this with the source's disks before the first copy, and at the start of each scan.
-    pub(super) fn suspect_earlier_loss(&self, disks: &Disks) {
-        self.marks().suspects_earlier_loss =
-            !self.only_compares && self.guard.may_have_missed_loss(disks);
+    pub(super) fn suspect_earlier_loss(&self, disks: &Disks) -> Outcome<()> {
+        let compared_ms = modified_ms(&self.pairs)?;
+        let mut marks = self.marks();
+        marks.suspects_earlier_loss = !self.only_compares && self.guard.may_have_missed_loss(disks);
+        marks.compared_ms = compared_ms;
+        Ok(())
     }
 
-    /// Whether a key may have lost a write, so that the target must keep its `copy`.
+    /// Whether a key that differs may have lost a write, so that the target must keep its `copy`.
     pub(super) fn may_have_gone_back(&self, entry: &KeyVersions, copy: &KeyState) -> bool {
-        let is_kept = self.status.keeps_key(&self.source.bucket, &entry.key);
-        let marks = self.marks();
-        if !marks.suspects_earlier_loss {
+        if !self.marks().suspects_earlier_loss {
             return false;
         }
-        if !entry.versions.is_empty() {
-            return is_older_than(&entry.versions, latest_write_ms(&copy.versions));
+        let (times, copied_times) =
+            (WriteTimes::of(&entry.versions), WriteTimes::of(&copy.versions));
+        if times.are_older_than(&copied_times) {
+            return true;
         }
-        let is_new_delete =
+        let is_kept = self.status.keeps_key(&self.source.bucket, &entry.key);
+        let marks = self.marks();
+        let is_new_change =
             marks.knows_kept_keys && !is_kept && !marks.scanned.contains(&entry.key);
-        !is_new_delete && is_lasting(&copy.versions, self.copier.target.range.client.time_ms())
+        if is_new_change || !is_lasting(&copy.versions, self.copier.target.range.client.time_ms()) {
+            return false;
+        }
+        let versioning = self.source_bucket.settings.versioning();
+        entry.versions.is_empty()
+            || !times.explain_difference(&copied_times, marks.compared_ms, versioning)
     }
 
     /// Call this after a complete scan that began with these disks.
@@ -41,7 +53,7 @@ impl BucketMirror {
         self.marks().knows_kept_keys = self.status.names_all_keys(&self.source.bucket);
         if self.marks().suspects_earlier_loss && !has_kept_keys {
             self.guard.rule_out_missed_loss(disks)?;
-            self.suspect_earlier_loss(disks);
+            self.suspect_earlier_loss(disks)?;
         }
         Ok(())
     }

@@ -28,7 +28,7 @@ struct Known {
     complete: Complete,
     /// The disks at the start of the last scan that found them all rebuilt.
     scanned: OwnerDisks,
-    /// `complete` is only assumed, and is not saved.
+    /// `complete` is only assumed. Its changes are not saved.
     is_assumed: bool,
 }
 
@@ -49,6 +49,11 @@ impl Complete {
     /// For a target that an older release has written.
     pub(super) fn unrecorded() -> Complete {
         Complete { disks: OwnerDisks::unrecorded(), ..Complete::default() }
+    }
+
+    /// For the settings of a bucket that the source has deleted.
+    pub(super) fn deleted() -> Complete {
+        Complete { is_deleted: true, ..Complete::default() }
     }
 
     pub(super) fn save(&self, file: &Path) -> Outcome<()> {
@@ -176,7 +181,7 @@ impl LossGuard {
             return Ok(());
         }
         self.assume(disks);
-        self.confirm()
+        self.known().complete.save(&self.file)
     }
 
     pub(super) fn is_assumed(&self) -> bool {
@@ -191,5 +196,29 @@ impl LossGuard {
             known.is_assumed = false;
         }
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use kvorum_protocol::BucketSettings;
+
+    use super::LossGuard;
+    use crate::copy::disks::Disks;
+
+    #[test]
+    fn a_half_upgraded_source_is_accepted_for_the_first_scan_of_a_fail_back_only() {
+        let directory = tempfile::tempdir().unwrap();
+        let open = || LossGuard::open(directory.path().join("disks"), BucketSettings::default());
+        let (guard, disks) = (open().unwrap(), Disks::half_upgraded());
+        guard.assume_if_new(&disks).unwrap();
+        assert!(!guard.may_have_missed_loss(&disks));
+
+        let restarted = open().unwrap();
+        restarted.assume_if_new(&disks).unwrap();
+        assert!(restarted.may_have_missed_loss(&disks));
+
+        guard.confirm().unwrap();
+        assert!(guard.may_have_missed_loss(&disks));
     }
 }

@@ -116,7 +116,7 @@ impl BucketMirror {
         let began = Instant::now();
         let disks = self.nodes.source_disks(began).await;
         self.guard.observe(&disks)?;
-        self.suspect_earlier_loss(&disks);
+        self.suspect_earlier_loss(&disks)?;
         let mut target_disks = self.nodes.target_disks_quickly(began).await;
         if self.target_guard.loss(&target_disks) == Loss::Unknown {
             target_disks = self.nodes.target_disks(began).await;

@@ -11,6 +11,7 @@ use std::collections::BTreeSet;
 use std::fs::{self, File, TryLockError};
 use std::io::{self, Read, Write};
 use std::path::{Path, PathBuf};
+use std::time::UNIX_EPOCH;
 
 use kvorum_client::Client;
 use kvorum_protocol::{BucketName, Key};
@@ -104,10 +105,20 @@ impl State {
         self.path(bucket).exists()
     }
 
-    pub(super) fn knows_any_bucket(&self) -> Outcome<bool> {
+    /// The buckets that have been mirrored before.
+    pub(super) fn known_buckets(&self) -> Outcome<Vec<BucketName>> {
         let files = bucket_files(&self.directory)
             .map_err(|error| Failure::file("read", &self.directory, &error))?;
-        Ok(files.iter().any(|file| file.extension().is_some_and(|it| it == "pairs")))
+        let mut buckets = Vec::new();
+        for file in files {
+            let name = file.file_stem().and_then(|stem| stem.to_str()?.parse().ok());
+            buckets.extend(name.filter(|name| self.path(name) == file));
+        }
+        Ok(buckets)
+    }
+
+    pub(super) fn knows_any_bucket(&self) -> Outcome<bool> {
+        Ok(!self.known_buckets()?.is_empty())
     }
 
     fn generation_path(&self, bucket: &BucketName) -> PathBuf {
@@ -160,22 +171,10 @@ impl State {
         self.path(bucket).with_extension("catalog-disks")
     }
 
-    /// The buckets that have a file of [`State::catalog_disks`].
-    pub(super) fn buckets_with_catalog_disks(&self) -> Outcome<Vec<BucketName>> {
-        let files = bucket_files(&self.directory)
-            .map_err(|error| Failure::file("read", &self.directory, &error))?;
-        let mut buckets = Vec::new();
-        for file in files {
-            let name = file.file_stem().and_then(|stem| stem.to_str()?.parse().ok());
-            buckets.extend(name.filter(|name| self.catalog_disks(name) == file));
-        }
-        Ok(buckets)
-    }
-
     /// Call this once the source is known to have deleted a bucket, which then has no settings to lose.
     pub(super) fn forget_catalog_disks(&self, bucket: &BucketName) -> Outcome<()> {
         remove_if_present(&self.path(bucket).with_extension("absent"))?;
-        remove_if_present(&self.catalog_disks(bucket))
+        Complete::deleted().save(&self.catalog_disks(bucket))
     }
 
     /// Records that the operator has accepted a source that may have lost this bucket.
@@ -192,8 +191,10 @@ impl State {
         if self.knows(bucket) {
             Complete::default().save(&self.disks(bucket)?)?;
         }
-        remove_if_present(&self.path(bucket).with_extension("target-disks"))?;
-        self.forget_catalog_disks(bucket)
+        for extension in ["target-disks", "absent", "catalog-disks"] {
+            remove_if_present(&self.path(bucket).with_extension(extension))?;
+        }
+        Ok(())
     }
 
     /// The file of a bucket's pairs. It is created before the first write to the target, after the file of the source's disks.
@@ -215,6 +216,13 @@ pub(super) fn read_json<T: DeserializeOwned>(file: &Path) -> Outcome<Option<T>> 
             .advise("Then delete this file, and run the mirror again.")
     })?;
     Ok(Some(content))
+}
+
+/// When a file was last written, in milliseconds since 1970.
+pub(super) fn modified_ms(file: &Path) -> Outcome<u64> {
+    let modified = fs::metadata(file).and_then(|metadata| metadata.modified());
+    let modified = modified.map_err(|error| Failure::file("read", file, &error))?;
+    Ok(modified.duration_since(UNIX_EPOCH).map_or(0, |since| since.as_millis() as u64))
 }
 
 /// The files that have the extension of a bucket's state.

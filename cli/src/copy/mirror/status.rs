@@ -184,7 +184,7 @@ impl Status {
         let losses = progress.lost.entry(bucket.clone()).or_default();
         if !std::mem::replace(&mut losses.is_stopped, true) {
             self.remarks.warn(&format!(
-                "the target keeps bucket {bucket} as it is: {difference}, and the source may have lost writes with its replaced disks"
+                "the target keeps bucket {bucket} as it is: {difference}, and the mirror cannot rule out a loss in the source"
             ));
         }
     }
@@ -295,7 +295,7 @@ impl Status {
                 "cannot copy {name}: it is corrupt in the target. kv repair ls, run against the target, says how to recover."
             )),
             Lost::Earlier(name) => self.remarks.warn(&format!(
-                "the target keeps {name}: the source lacks its latest write, and may have lost that before the mirror knew its disks"
+                "the target keeps {name}: the source lacks a write of it, and may have lost that before the mirror knew its disks"
             )),
             Lost::Key(name) => self.remarks.warn(&format!(
                 "the target keeps its state of {name}: the source may have lost writes with its replaced disks"
@@ -387,13 +387,13 @@ impl Status {
             .advise_all(failure.advice()));
         }
         let message = match keys.is_empty() {
-            true if !earlier.is_empty() => "The target keeps keys that are missing or older in the source. The mirror did not know the source's disks when that happened, so it cannot rule out a loss.".into(),
+            true if !earlier.is_empty() => "The target keeps keys that are missing, older or without a version in the source. The mirror did not know the source's disks when that happened, so it cannot rule out a loss.".into(),
             true if !uncopied.is_empty() => "The copy is incomplete because of corrupt records. Run kv repair ls against both clusters.".into(),
             true => format!(
                 "The copy is complete except for {} that the source has lost.",
                 units::plural(count as u64, "value")
             ),
-            false => "The copy is incomplete: enough disks or nodes of the source have changed to lose writes, so the target keeps what differs.".into(),
+            false => "The copy is incomplete: the source may have lost writes, so the target keeps what differs. Too many of its disks or nodes have changed, or the mirror has no record of them.".into(),
         };
         let mut failure = Failure::new(ExitCode::Damaged, message);
         if !values.is_empty() {
