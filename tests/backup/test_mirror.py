@@ -1278,6 +1278,40 @@ def test_settings_whose_disks_are_unknown_are_not_copied(cluster):
     east.kv(*mirror)
 
 
+def test_a_run_that_cannot_read_an_acl_does_not_accept_its_loss(cluster):
+    east, west = cluster(1), cluster(1)
+    mirror, s3 = ("mirror", *west.as_target(), "--once"), east.s3("--public-acls")
+    s3.create_bucket(Bucket="site")
+    s3.put_object(Bucket="site", Key="page", Body=b"x")
+    (east.dir / "narrow").write_bytes(east.kv("auth", "create", "narrow", "--bucket", "site:read"))
+    east.await_token("narrow")
+    east.kv(*mirror)
+    # The source appears to have a new disk, and an older ACL.
+    file = east.dir / "mirror-state/site.catalog-disks"
+    file.write_text(json.dumps({name: 1 if len(name) == 32 else it for name, it in json.loads(file.read_text()).items()}))
+    s3.put_bucket_acl(Bucket="site", ACL="public-read")
+    east.kv(*mirror, "--token-file", "narrow")
+    east.kv(*mirror, exits=7)
+    assert len(west.s3("--public-acls").get_bucket_acl(Bucket="site")["Grants"]) == 1
+    east.kv(*mirror, "--overwrite")
+    s3.put_bucket_acl(Bucket="site", ACL="private")
+    east.kv(*mirror)
+
+
+def test_a_mirror_that_ran_during_an_upgrade_keeps_settings_that_differ(cluster):
+    east, west = cluster(1), cluster(1)
+    mirror = "mirror", *west.as_target(), "--once"
+    east.kv("put", "today", "x")
+    east.kv(*mirror)
+    file = east.dir / "mirror-state/default.catalog-disks"
+    file.write_text(json.dumps(json.loads(file.read_text()) | {"is_partial": True}))
+    east.kv("bucket", "set", "default", "--ttl", "1h")
+    east.kv(*mirror, exits=7)
+    east.kv(*mirror, "--overwrite")
+    east.kv("bucket", "set", "default", "--ttl", "2h")
+    east.kv(*mirror)
+
+
 def test_a_mirror_that_ran_during_an_upgrade_keeps_the_keys_that_the_source_lacks(cluster):
     east, west = cluster(1), cluster(1)
     to = west.as_target()

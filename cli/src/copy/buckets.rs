@@ -159,20 +159,28 @@ fn state_bucket() -> BucketName {
     STATE_BUCKET.parse().expect("a bucket name")
 }
 
-/// The target's configuration, and the source's if it differs. Both count as empty unless the clients may read both.
+/// The S3 configurations of a bucket and its copy.
+pub(super) struct ComparedConfigurations {
+    /// The target's.
+    pub(super) stored: Bytes,
+    /// The source's, if it differs.
+    pub(super) wanted: Option<Bytes>,
+    /// A client may not read its side. Both then count as empty.
+    pub(super) is_hidden: bool,
+}
+
 pub(super) async fn compare_s3_configurations(
     (source, from): (&Client, &Bucket),
     (target, to): (&Client, &Bucket),
-) -> Outcome<(Bytes, Option<Bytes>)> {
-    let Some(wanted) = s3_configuration(source, from).await? else {
-        return Ok((Bytes::new(), None));
-    };
-    let Some(found) = s3_configuration(target, to).await? else { return Ok((Bytes::new(), None)) };
+) -> Outcome<ComparedConfigurations> {
+    let hidden = ComparedConfigurations { stored: Bytes::new(), wanted: None, is_hidden: true };
+    let Some(wanted) = s3_configuration(source, from).await? else { return Ok(hidden) };
+    let Some(stored) = s3_configuration(target, to).await? else { return Ok(hidden) };
     let is_ignored = wanted.is_empty() && Planted::AbsenceNotMirrored.is_armed();
-    if is_ignored || found == wanted {
-        return Ok((wanted, None));
+    if is_ignored || stored == wanted {
+        return Ok(ComparedConfigurations { stored: wanted, wanted: None, is_hidden: false });
     }
-    Ok((found, Some(wanted)))
+    Ok(ComparedConfigurations { stored, wanted: Some(wanted), is_hidden: false })
 }
 
 /// A bucket's lifecycle rules, CORS rules, tags and ACL. They are empty if it has none, and `None` if the client may not read them.

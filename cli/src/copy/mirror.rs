@@ -39,6 +39,7 @@ mod created;
 mod earlier_loss;
 mod key_file;
 mod losses;
+mod lost_buckets;
 mod metrics;
 mod nodes;
 mod scan;

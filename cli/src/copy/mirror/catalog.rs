@@ -15,11 +15,10 @@ use kvorum_protocol::message::Bucket;
 use kvorum_protocol::{BucketName, BucketSettings, Versioning};
 use tokio::task::JoinSet;
 
-use crate::copy::buckets::pinned_name;
+use crate::copy::buckets::{ComparedConfigurations, pinned_name};
 use crate::copy::disks::{Disks, Loss};
 use crate::copy::mirror::bucket::BucketMirror;
 use crate::copy::mirror::configuration::TargetConfiguration;
-use crate::copy::mirror::losses::LossGuard;
 use crate::copy::mirror::status::Stopped;
 use crate::copy::mirror::{Mirror, TEMPORARY};
 use crate::copy::scan::KeyRange;
@@ -98,7 +97,7 @@ async fn unless_deleted<T>(step: impl Future<Output = Outcome<T>>) -> Outcome<T>
 }
 
 impl Mirror<'_> {
-    fn range(client: &Client, bucket: &BucketName) -> KeyRange {
+    pub(super) fn range(client: &Client, bucket: &BucketName) -> KeyRange {
         // A key that fails is queued again, so it needs no retries of its own.
         KeyRange {
             client: client.clone(),
@@ -212,55 +211,6 @@ impl Mirror<'_> {
         Ok(())
     }
 
-    /// Records which of the mirrored buckets the source has deleted, and cannot have lost. The replacement of disks after that must not
-    /// stop the mirror when the name is used again. The other missing buckets are reported. `listed` are the source's buckets.
-    async fn confirm_deletions(&self, listed: &[Bucket]) -> Outcome<()> {
-        let listed_at = Instant::now();
-        let listed = BTreeSet::from_iter(listed.iter().map(|bucket| &bucket.name));
-        let chosen = &self.options.buckets;
-        for name in self.state.known_buckets()? {
-            let is_chosen = chosen.is_empty() || chosen.contains(&name);
-            if !is_chosen || listed.contains(&name) {
-                continue;
-            }
-            let guard = self.settings_guard(&name)?;
-            if guard.is_deleted() {
-                continue;
-            }
-            let disks = self.nodes.source_disks_quickly(listed_at).await;
-            let may_be_lost = if guard.is_new() {
-                self.has_copy_with_unknown_disks(&name, &disks).await
-            } else {
-                guard.may_have_lost_writes(&disks)
-            };
-            match may_be_lost {
-                Ok(false) => self.forget_deleted_bucket(&name, &disks)?,
-                Ok(true) if self.options.accepts_losses() => self.state.accept_absence(&name)?,
-                Ok(true) | Err(_) if self.state.is_absence_accepted(&name)? => {}
-                Ok(true) => self.status.note_stopped(&name, Stopped::Missing),
-                // A single run has no next comparison, so it repeats this one.
-                Err(failure) if self.options.once && !self.options.overwrite => {
-                    return Err(failure);
-                }
-                // If a node has not answered, the next comparison decides.
-                Err(_) => {}
-            }
-        }
-        Ok(())
-    }
-
-    /// A bucket that the source has deleted can lose nothing more. But a loss of keys before its deletion still counts.
-    fn forget_deleted_bucket(&self, name: &BucketName, disks: &Disks) -> Outcome<()> {
-        let guard = LossGuard::open(self.state.disks(name)?, BucketSettings::default())?;
-        match guard.loss(disks) {
-            // The next comparison decides.
-            Loss::Unknown => return Ok(()),
-            Loss::Impossible if !guard.may_have_missed_loss(disks) => guard.set_deleted(true)?,
-            Loss::Impossible | Loss::Possible => {}
-        }
-        self.state.forget_catalog_disks(name)
-    }
-
     /// Makes the target's bucket like the source's, unless the source may have lost its settings. `disks` were read before the buckets.
     async fn copy_bucket(
         &self,
@@ -295,17 +245,20 @@ impl Mirror<'_> {
         }
         let configuration =
             buckets::compare_s3_configurations((&self.source, source), (&self.target, &target));
-        let (stored, configuration) = match configuration.await {
+        let compared = match configuration.await {
             Err(failure) if failure.code() == ExitCode::Damaged => {
                 return Ok(BucketCopy::UnknownConfiguration);
             }
-            configuration => configuration?,
+            compared => compared?,
         };
+        let ComparedConfigurations { stored, wanted: configuration, is_hidden } = compared;
         self.observe_configuration(&target, stored.clone());
         let is_equal = configuration.is_none()
             && !keeps_history(source, &target)
             && buckets::updated(target.settings.clone(), &source.settings) == target.settings;
-        if !is_equal && self.may_have_lost_settings(source).await? {
+        let may_be_lost =
+            configuration.is_some() && self.may_have_lost_hidden_configuration(&source.name)?;
+        if may_be_lost || !is_equal && self.may_have_lost_settings(source).await? {
             return Ok(BucketCopy::OtherSettings(target));
         }
         buckets::update(&self.target, &mut target, &source.settings).await?;
@@ -324,9 +277,7 @@ impl Mirror<'_> {
         if is_reused {
             self.state.save_generations(pinned, &pinned_name(&target))?;
         }
-        let guard = self.settings_guard(&source.name)?;
-        guard.observe(disks)?;
-        guard.end_comparison(disks, false)?;
+        self.note_equal_settings(&source.name, disks, is_hidden)?;
         Ok(BucketCopy::Equal(target, postponed))
     }
 
@@ -411,63 +362,6 @@ impl Mirror<'_> {
     async fn create_bucket(&self, source: &Bucket) -> Outcome<Bucket> {
         self.state.forget_disks(&source.name)?;
         buckets::create(&self.target, source).await
-    }
-
-    /// An S3 configuration has the default number of copies, and the catalog at least as many.
-    fn settings_guard(&self, bucket: &BucketName) -> Outcome<LossGuard> {
-        LossGuard::open(self.state.catalog_disks(bucket), BucketSettings::default())
-    }
-
-    /// Whether `--once --overwrite` has yet to make the target's bucket equal to the source's, whatever that has lost.
-    fn must_accept(&self, bucket: &BucketName) -> bool {
-        self.options.accepts_losses() && !self.accepted.borrow().contains(bucket)
-    }
-
-    async fn may_have_lost_settings(&self, source: &Bucket) -> Outcome<bool> {
-        let guard = self.settings_guard(&source.name)?;
-        if self.must_accept(&source.name) {
-            guard.assume(&self.first_disks);
-        }
-        if guard.is_deleted() {
-            return self.may_have_lost_keys(source).await;
-        }
-        let disks = self.nodes.source_disks(Instant::now()).await;
-        if !guard.is_new() {
-            return guard.may_have_lost_writes(&disks);
-        }
-        Ok(!guard.is_assumed() && self.has_copy_with_unknown_disks(&source.name, &disks).await?)
-    }
-
-    /// For a bucket without a record of its settings' disks: whether the mirror has copied keys of it. The record is then missing because of
-    /// an upgrade, or because the operator has deleted a damaged file.
-    async fn has_copy_with_unknown_disks(&self, name: &BucketName, disks: &Disks) -> Outcome<bool> {
-        let keys_guard = LossGuard::open(self.state.disks(name)?, BucketSettings::default())?;
-        if keys_guard.is_new() && !keys_guard.may_have_missed_loss(disks) {
-            return Ok(false);
-        }
-        let copies = buckets::remaining(&self.target, &self.options.buckets).await?;
-        if copies.iter().all(|copy| copy.name != *name) {
-            return Ok(false);
-        }
-        Ok(!Mirror::range(&self.target, name).is_empty().await?)
-    }
-
-    /// Whether the target has keys that the source's bucket, or an earlier one of its name, may have lost. Keys may have fewer copies than
-    /// their bucket's settings have.
-    async fn may_have_lost_keys(&self, source: &Bucket) -> Outcome<bool> {
-        let name = &source.name;
-        if Mirror::range(&self.target, name).is_empty().await? {
-            return Ok(false);
-        }
-        let disks = self.nodes.source_disks(Instant::now()).await;
-        let guard = LossGuard::open(self.state.disks(name)?, source.settings.clone())?;
-        if guard.is_deleted() {
-            return Ok(false);
-        }
-        if self.must_accept(name) {
-            guard.assume(&self.first_disks);
-        }
-        Ok(guard.may_have_missed_loss(&disks) || guard.may_have_lost_writes(&disks)?)
     }
 
     /// An unknown name is a mistake, unless that bucket was mirrored before. Its deletion must not stop the others.

@@ -5,7 +5,8 @@
 //! source's bucket that the target's is a copy of, and `BUCKET.target` that of the copy. `BUCKET.disks` has the ids of the source's disks
 //! that have the bucket's keys, and `BUCKET.catalog-disks` of those that have its settings. `BUCKET.target-disks` has the target's.
 //! `BUCKET.created` has the keys that were [created](super::created) in the target before a scan had counted its deletes.
-//! `BUCKET.absent` exists once the operator has accepted that the source may have lost the bucket.
+//! `BUCKET.absent` exists once the operator has accepted that the source may have lost the bucket, and `BUCKET.doubt` while it may have lost an
+//! S3 configuration that the mirror could not read.
 
 use std::collections::BTreeSet;
 use std::fs::{self, File, TryLockError};
@@ -186,12 +187,29 @@ impl State {
         Ok(read_state(&self.path(bucket).with_extension("absent"))?.is_some())
     }
 
+    pub(super) fn is_configuration_in_doubt(&self, bucket: &BucketName) -> Outcome<bool> {
+        Ok(read_state(&self.path(bucket).with_extension("doubt"))?.is_some())
+    }
+
+    pub(super) fn set_configuration_in_doubt(
+        &self,
+        bucket: &BucketName,
+        is_in_doubt: bool,
+    ) -> Outcome<()> {
+        let file = self.path(bucket).with_extension("doubt");
+        if is_in_doubt {
+            write_if_changed(&file, b"S3 configuration")
+        } else {
+            remove_if_present(&file)
+        }
+    }
+
     /// Call this before a bucket is created in the target. An empty bucket needs no protection from the source's losses.
     pub(super) fn forget_disks(&self, bucket: &BucketName) -> Outcome<()> {
         if self.knows(bucket) {
             Complete::default().save(&self.disks(bucket)?)?;
         }
-        for extension in ["target-disks", "absent", "catalog-disks"] {
+        for extension in ["target-disks", "absent", "doubt", "catalog-disks"] {
             remove_if_present(&self.path(bucket).with_extension(extension))?;
         }
         Ok(())
@@ -227,7 +245,7 @@ pub(super) fn modified_ms(file: &Path) -> Outcome<u64> {
 
 /// The files that have the extension of a bucket's state.
 fn bucket_files(directory: &Path) -> io::Result<Vec<PathBuf>> {
-    const EXTENSIONS: [&str; 9] = [
+    const EXTENSIONS: [&str; 10] = [
         "pairs",
         "new",
         "generation",
@@ -237,6 +255,7 @@ fn bucket_files(directory: &Path) -> io::Result<Vec<PathBuf>> {
         "target-disks",
         "created",
         "absent",
+        "doubt",
     ];
     let mut files = Vec::new();
     for entry in fs::read_dir(directory)? {
