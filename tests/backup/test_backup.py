@@ -1653,7 +1653,7 @@ def test_a_backup_by_an_earlier_release_does_not_hide_a_loss(cluster, replaced, 
     assert site.doc("backup", "prune", "repo", "--keep-full", 1)["kept"] == kept
 
 
-@pytest.mark.parametrize("change", ["put", "delete", "rollback", "old version", "import"])
+@pytest.mark.parametrize("change", ["put", "delete", "rollback", "old version", "import", "new bucket"])
 def test_a_prune_keeps_a_backup_from_before_the_upgrade_if_keys_are_missing_or_older(cluster, change):
     site = cluster(1)
     site.kv("bucket", "create", "docs", "--rule", "consensus", "--versioning", "enabled")
@@ -1664,6 +1664,7 @@ def test_a_prune_keeps_a_backup_from_before_the_upgrade_if_keys_are_missing_or_o
         "rollback": [f"versions delete plan -b docs --revision {revisions[1]}"],
         "old version": [f"versions delete plan -b docs --revision {revisions[0]}", "put plan newest -b docs"],
         "import": ["import second --existing replace"],
+        "new bucket": ["bucket delete docs --force --yes", "bucket create docs --rule set", "set add plan x -b docs"],
     }
     for value in "first", "second":
         site.load("default", ["a", "b", "c"], value)
@@ -1675,6 +1676,18 @@ def test_a_prune_keeps_a_backup_from_before_the_upgrade_if_keys_are_missing_or_o
         site.kv(*command.split())
     site.kv("backup", "create", "repo", "--full")
     assert site.doc("backup", "prune", "repo", "--keep-full", 1)["kept"] == ([2] if change == "put" else [1, 2])
+
+
+def test_a_version_that_expires_after_a_backup_from_before_the_upgrade_is_no_loss(cluster):
+    site = cluster(1)
+    site.kv("bucket", "create", "docs", "--rule", "consensus", "--versioning", "enabled")
+    site.kv("put", "plan", "old", "-b", "docs", "--ttl", "3s")
+    site.kv("put", "plan", "new", "-b", "docs")
+    site.kv("backup", "create", "repo")
+    remove_disks(site.dir / "repo/manifests/1")
+    until(lambda: len(site.doc("versions", "ls", "plan", "-b", "docs")["keys"][0]["versions"]) == 1)
+    site.kv("backup", "create", "repo", "--full")
+    assert site.doc("backup", "prune", "repo", "--keep-full", 1)["kept"] == [2]
 
 
 def test_a_restore_that_keeps_brings_back_a_deleted_null_version(cluster):

@@ -9,6 +9,7 @@ use kvorum_protocol::Versioning;
 use kvorum_protocol::message::KeyVersion;
 
 /// When the versions of a key were written.
+#[derive(PartialEq)]
 pub(super) struct WriteTimes {
     times_ms: BTreeSet<u64>,
 }

@@ -18,7 +18,7 @@ use crate::copy::scan::{
 };
 use crate::copy::write::target::drop_expired;
 use crate::copy::write_times::WriteTimes;
-use crate::copy::{GUARDED_DELETES, is_same_cluster};
+use crate::copy::{GUARDED_DELETES, export, is_same_cluster};
 use crate::terminal::encoding::{for_this_cluster, quoted};
 use crate::terminal::exit_code::ExitCode;
 use crate::terminal::failure::{Failure, Outcome};
@@ -126,7 +126,7 @@ impl LossCheck<'_> {
                  kv backup prune keeps that backup until you give --accept-loss."
             ));
         }
-        if follows_upgrade && self.lacks_keys_of(previous, values) {
+        if follows_upgrade && self.lacks_keys_of(previous, values).await? {
             return Ok(true);
         }
         Ok(may_be_lost || is_unknown || may_be_emptied)
@@ -153,8 +153,17 @@ impl LossCheck<'_> {
 
     /// For a `previous` backup that has not recorded all disks: whether any of its keys is missing or older in the cluster, which may be a
     /// loss.
-    fn lacks_keys_of(&self, previous: &Manifest, values: Option<PreviousValues>) -> bool {
+    async fn lacks_keys_of(
+        &self,
+        previous: &Manifest,
+        values: Option<PreviousValues>,
+    ) -> Outcome<bool> {
+        let current = export::listed(self.client).await?;
+        let is_replaced = |saved: &SavedBucket| {
+            !saved.chunks.is_empty() && current.iter().any(|it| is_successor(it, &saved.bucket))
+        };
         let lacks_keys = match values {
+            _ if previous.buckets.iter().any(is_replaced) => true,
             Some(values) => values.surviving + values.corrupt < values.lasting || values.older > 0,
             None => previous.counts.keys > 0,
         };
@@ -165,7 +174,7 @@ impl LossCheck<'_> {
                  kv backup prune keeps it until you give --accept-loss."
             ));
         }
-        lacks_keys
+        Ok(lacks_keys)
     }
 
     /// After damage, only the number of the `previous` keys is known. Fails if most are gone, and returns whether they may be.
@@ -261,11 +270,17 @@ impl LossCheck<'_> {
             let mut expiring = Vec::new();
             while let Some(key) = cursor.peek().await? {
                 let (digest, mut entry) = cursor.take_entry(key).await?;
+                let saved_versions = entry.versions.len();
                 drop_expired(&mut entry.versions, now_ms);
                 if is_lasting(&entry.versions, now_ms) {
                     values.lasting += 1;
                     values.deleted += u64::from(entry.versions[0].is_marker);
-                    keys.push((entry.key.detached(), digest, WriteTimes::of(&entry.versions)));
+                    keys.push(LastingKey {
+                        key: entry.key.detached(),
+                        digest,
+                        times: WriteTimes::of(&entry.versions),
+                        has_expired_version: entry.versions.len() < saved_versions,
+                    });
                 } else if has_value(&entry.versions) {
                     expiring.push((entry.key.detached(), digest));
                 }
@@ -282,6 +297,23 @@ impl LossCheck<'_> {
         }
         Ok(values)
     }
+}
+
+/// Whether a bucket has the name of an `earlier` one, but was created since. A loss of disks resets the generation, so the rule counts too.
+fn is_successor(bucket: &Bucket, earlier: &Bucket) -> bool {
+    let generation = |it: &Bucket| it.settings.revision.map_or(0, |revision| revision.generation);
+    bucket.name == earlier.name
+        && (bucket.settings.rule != earlier.settings.rule
+            || generation(bucket) != generation(earlier))
+}
+
+/// A key of the previous backup that has a lasting value.
+struct LastingKey {
+    key: Key,
+    digest: u128,
+    /// Of the versions that have not expired.
+    times: WriteTimes,
+    has_expired_version: bool,
 }
 
 /// Counts of the previous backup's keys.
@@ -312,16 +344,17 @@ impl PreviousValues {
         }
     }
 
-    /// Reads lasting keys from the cluster, each given with its digest and write times in the backup that began at `saved_ms`.
+    /// Reads keys of the backup that began at `saved_ms` from the cluster.
     async fn add_survivors(
         &mut self,
         range: &KeyRange,
-        saved: Vec<(Key, u128, WriteTimes)>,
+        saved: Vec<LastingKey>,
         saved_ms: u64,
         versioning: Versioning,
     ) -> Outcome<()> {
-        let keys = Vec::from_iter(saved.iter().map(|(key, ..)| key.clone()));
-        for ((key, digest, saved_times), state) in saved.into_iter().zip(range.read(&keys).await) {
+        let keys = Vec::from_iter(saved.iter().map(|it| it.key.clone()));
+        for (saved, state) in saved.into_iter().zip(range.read(&keys).await) {
+            let LastingKey { key, digest, times: saved_times, has_expired_version } = saved;
             let state = match state {
                 Err(failure) if failure.code() != ExitCode::NotFound => range.read_one(&key).await,
                 state => state,
@@ -333,6 +366,7 @@ impl PreviousValues {
                     let expires = ends.all(|end| end.is_some_and(|at_ms| at_ms <= lease_end_ms));
                     let times = WriteTimes::of(&state.versions);
                     let is_explained = state.digest == digest
+                        || has_expired_version && times == saved_times
                         || times.explain_difference(&saved_times, saved_ms, versioning);
                     self.surviving += 1;
                     self.older += u64::from(times.are_older_than(&saved_times) || !is_explained);

@@ -11,7 +11,7 @@ use kvorum_protocol::message::{KeyState, KeyVersions};
 
 use crate::copy::disks::Disks;
 use crate::copy::mirror::bucket::BucketMirror;
-use crate::copy::mirror::state::modified_ms;
+use crate::copy::mirror::state::age_ms;
 use crate::copy::scan::is_lasting;
 use crate::copy::write_times::WriteTimes;
 use crate::terminal::failure::Outcome;
@@ -19,7 +19,8 @@ use crate::terminal::failure::Outcome;
 impl BucketMirror {
     /// Call this with the source's disks before the first copy, and at the start of each scan.
     pub(super) fn suspect_earlier_loss(&self, disks: &Disks) -> Outcome<()> {
-        let compared_ms = modified_ms(&self.pairs)?;
+        // Write times follow the source's clock, which may differ from this machine's.
+        let compared_ms = self.source.client.time_ms().saturating_sub(age_ms(&self.pairs)?);
         let mut marks = self.marks();
         marks.suspects_earlier_loss = !self.only_compares && self.guard.may_have_missed_loss(disks);
         marks.compared_ms = compared_ms;

@@ -12,7 +12,6 @@ use std::collections::BTreeSet;
 use std::fs::{self, File, TryLockError};
 use std::io::{self, Read, Write};
 use std::path::{Path, PathBuf};
-use std::time::UNIX_EPOCH;
 
 use kvorum_client::Client;
 use kvorum_protocol::{BucketName, Key};
@@ -236,11 +235,11 @@ pub(super) fn read_json<T: DeserializeOwned>(file: &Path) -> Outcome<Option<T>> 
     Ok(Some(content))
 }
 
-/// When a file was last written, in milliseconds since 1970.
-pub(super) fn modified_ms(file: &Path) -> Outcome<u64> {
+/// The time since a file was last written.
+pub(super) fn age_ms(file: &Path) -> Outcome<u64> {
     let modified = fs::metadata(file).and_then(|metadata| metadata.modified());
     let modified = modified.map_err(|error| Failure::file("read", file, &error))?;
-    Ok(modified.duration_since(UNIX_EPOCH).map_or(0, |since| since.as_millis() as u64))
+    Ok(modified.elapsed().map_or(0, |age| age.as_millis() as u64))
 }
 
 /// The files that have the extension of a bucket's state.
