@@ -1262,6 +1262,19 @@ def test_the_first_run_after_an_upgrade_names_a_bucket_that_the_source_lacks(clu
     assert west.kv("get", "key", "-b", "lost") == b"x"
 
 
+def test_the_targets_own_history_is_no_loss_during_an_upgrade(cluster):
+    east, west = cluster(1), cluster(1)
+    mirror = "mirror", *west.as_target(), "--once"
+    east.kv("bucket", "create", "docs", "--rule", "consensus")
+    west.kv("bucket", "create", "docs", "--rule", "consensus", "--versioning", "enabled")
+    west.kv("put", "plan", "old", "-b", "docs")
+    east.kv("put", "plan", "new", "-b", "docs")
+    east.kv(*mirror, "--overwrite")
+    for file in (east.dir / "mirror-state").glob("docs.*disks"):
+        file.write_text(json.dumps(json.loads(file.read_text()) | {"is_partial": True}))
+    east.kv(*mirror)
+
+
 def test_settings_whose_disks_are_unknown_are_not_copied(cluster):
     east, west = cluster(1), cluster(1)
     mirror = "mirror", *west.as_target(), "--once"

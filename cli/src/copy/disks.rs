@@ -306,6 +306,13 @@ impl Disks {
         }
     }
 
+    /// Like [`Disks::of_owners`], but a node that has not answered has its disk from earlier in this run.
+    pub(super) fn last_of_owners(&self) -> OwnerDisks {
+        let mut disks = self.of_owners();
+        disks.fill_in(&OwnerDisks { ids: self.last_seen.clone(), ..OwnerDisks::default() });
+        disks
+    }
+
     /// Adds the disks that were `seen` earlier in this run.
     pub(super) fn remember(&mut self, seen: &OwnerDisks) {
         let answered = seen.ids.iter().filter(|(_, id)| **id != UNSEEN);
@@ -437,10 +444,7 @@ pub(super) struct LayoutHistory {
 impl LayoutHistory {
     /// Each owner's disk in its last answer.
     pub(super) fn last_seen(&self) -> OwnerDisks {
-        let Some((_, previous)) = &self.previous else { return OwnerDisks::default() };
-        let mut disks = previous.of_owners();
-        disks.fill_in(&OwnerDisks { ids: previous.last_seen.clone(), ..OwnerDisks::default() });
-        disks
+        self.previous.as_ref().map(|(_, disks)| disks.last_of_owners()).unwrap_or_default()
     }
 
     /// Takes each reading, and adds what the earlier ones have shown.
@@ -582,6 +586,15 @@ mod tests {
             history.complete(&mut now);
             assert_eq!(loss(&now), Loss::Possible);
         }
+    }
+
+    #[test]
+    fn a_node_that_is_down_has_the_disk_of_its_last_answer() {
+        let mut history = LayoutHistory::default();
+        history.complete(&mut disks(&[("a", 1), ("b", 2)], &[], &[]));
+        let mut now = disks(&[("a", 1)], &[], &["b"]);
+        history.complete(&mut now);
+        assert_eq!(now.last_of_owners(), owners(&[("a", 1), ("b", 2)]));
     }
 
     #[test]

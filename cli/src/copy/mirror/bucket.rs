@@ -528,20 +528,33 @@ impl BucketMirror {
                 return Ok(Step::Skip([ours.digest, theirs.digest]));
             }
         }
-        if !is_equal && (self.only_compares || self.may_have_lost_writes(read_at).await?) {
+        if !is_equal
+            && let Some(lost) = self.possible_loss(&entry, theirs.as_ref(), read_at).await?
+        {
             if !is_damaged
                 && let Some(theirs) = &theirs
                 && self.copier.differs_only_in_own_history(&entry, theirs).await == Ok(true)
             {
                 return Ok(Step::Skip([ours.digest, theirs.digest]));
             }
-            return Ok(Step::Keep(Lost::Key(self.name_of(key))));
-        }
-        if !is_equal && theirs.as_ref().is_some_and(|copy| self.may_have_gone_back(&entry, copy)) {
-            return Ok(Step::Keep(Lost::Earlier(self.name_of(key))));
+            return Ok(Step::Keep(lost));
         }
         let doubts = Doubts { target_may_be_damaged: is_damaged, source_lacks_before_ms: None };
         Ok(Step::Write(Box::new(Wanted { entry, found: theirs, doubts }), ours.digest))
+    }
+
+    /// Why the target must keep its `copy` of a key that differs, if it must.
+    async fn possible_loss(
+        &self,
+        entry: &KeyVersions,
+        copy: Option<&KeyState>,
+        read_at: Instant,
+    ) -> Outcome<Option<Lost>> {
+        if self.only_compares || self.may_have_lost_writes(read_at).await? {
+            return Ok(Some(Lost::Key(self.name_of(&entry.key))));
+        }
+        let may_have_gone_back = copy.is_some_and(|copy| self.may_have_gone_back(entry, copy));
+        Ok(may_have_gone_back.then(|| Lost::Earlier(self.name_of(&entry.key))))
     }
 
     async fn may_have_lost_writes(&self, read_at: Instant) -> Outcome<bool> {

@@ -83,7 +83,7 @@ fn can_become(found: &BucketSettings, wanted: &BucketSettings) -> bool {
 }
 
 /// Whether only the target's bucket has versioning, which cannot be turned off.
-fn keeps_history(source: &Bucket, target: &Bucket) -> bool {
+pub(super) fn keeps_history(source: &Bucket, target: &Bucket) -> bool {
     source.settings.versioning() == Versioning::Off
         && target.settings.versioning() != Versioning::Off
 }
@@ -253,12 +253,7 @@ impl Mirror<'_> {
         };
         let ComparedConfigurations { stored, wanted: configuration, is_hidden } = compared;
         self.observe_configuration(&target, stored.clone());
-        let is_equal = configuration.is_none()
-            && !keeps_history(source, &target)
-            && buckets::updated(target.settings.clone(), &source.settings) == target.settings;
-        let may_be_lost =
-            configuration.is_some() && self.may_have_lost_hidden_configuration(&source.name)?;
-        if may_be_lost || !is_equal && self.may_have_lost_settings(source).await? {
+        if self.must_keep_settings(source, &target, configuration.is_some()).await? {
             return Ok(BucketCopy::OtherSettings(target));
         }
         buckets::update(&self.target, &mut target, &source.settings).await?;

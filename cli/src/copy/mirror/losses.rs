@@ -170,7 +170,7 @@ impl LossGuard {
     pub(super) fn assume(&self, disks: &Disks) {
         let mut known = self.known();
         let copies = Some(Copies::of(disks, &self.settings));
-        let disks = disks.of_owners().with_unseen_from(&known.complete.disks);
+        let disks = disks.last_of_owners().with_unseen_from(&known.complete.disks);
         known.complete = Complete { copies, is_deleted: false, disks };
         known.is_assumed = true;
     }

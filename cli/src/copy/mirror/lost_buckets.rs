@@ -9,6 +9,7 @@ use kvorum_protocol::{BucketName, BucketSettings};
 use crate::copy::buckets;
 use crate::copy::disks::{Disks, Loss};
 use crate::copy::mirror::Mirror;
+use crate::copy::mirror::catalog::keeps_history;
 use crate::copy::mirror::losses::LossGuard;
 use crate::copy::mirror::status::Stopped;
 use crate::terminal::failure::Outcome;
@@ -118,9 +119,34 @@ impl Mirror<'_> {
         Ok(!keys_guard.is_new() || keys_guard.may_have_missed_loss(disks))
     }
 
-    /// Whether the source may have lost an S3 configuration while a token hid it from the mirror.
-    pub(super) fn may_have_lost_hidden_configuration(&self, name: &BucketName) -> Outcome<bool> {
-        Ok(!self.must_accept(name) && self.state.is_configuration_in_doubt(name)?)
+    /// Whether the `target` differs from the `source` in settings or an S3 configuration that the source may have lost.
+    pub(super) async fn must_keep_settings(
+        &self,
+        source: &Bucket,
+        target: &Bucket,
+        has_other_configuration: bool,
+    ) -> Outcome<bool> {
+        let name = &source.name;
+        if has_other_configuration
+            && !self.must_accept(name)
+            && self.state.is_configuration_in_doubt(name)?
+        {
+            return Ok(true);
+        }
+        let has_other_settings =
+            buckets::updated(target.settings.clone(), &source.settings) != target.settings;
+        if has_other_configuration || has_other_settings {
+            return self.may_have_lost_settings(source).await;
+        }
+        if !keeps_history(source, target) {
+            return Ok(false);
+        }
+        // This difference remains after --overwrite, so a source that is still being upgraded must not raise it again.
+        let guard = self.settings_guard(name)?;
+        if guard.is_new() || self.must_accept(name) {
+            return self.may_have_lost_settings(source).await;
+        }
+        guard.may_have_lost_writes(&self.nodes.source_disks(Instant::now()).await)
     }
 
     /// Call this once the target's bucket has the source's settings. `disks` were read before those. A hidden S3 configuration may still
