@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 use kvorum_protocol::message::{
     ArgumentKind, Delete, Get, GetDone, GetVersions, Put, RequestOptions,
 };
+use kvorum_protocol::version::Ballot;
 use kvorum_protocol::{
     BucketName, Dot, Key, OperationId, Replaces, Request, RequestError, Response, VersionSet,
 };
@@ -73,8 +74,15 @@ pub(super) struct Keys {
     histories: BTreeMap<CatalogKey, KeyHistory>,
     /// The bucket of every request, and when it began.
     began: BTreeMap<WriteId, (u8, u64)>,
-    /// The settings of every value that any store has held.
-    stored: BTreeMap<(WriteId, Dot), SettingsId>,
+    /// Every value that any store has held.
+    stored: BTreeMap<(WriteId, Dot), StoredValue>,
+}
+
+/// Two attempts of a `consensus` write can get the same dot under different settings. The one in the highest-ranked record is chosen.
+#[derive(Clone, Copy, Debug)]
+struct StoredValue {
+    rank: (Ballot, u64),
+    settings: SettingsId,
 }
 
 pub(super) fn key_name(key: CatalogKey) -> Key {
@@ -94,8 +102,13 @@ impl Keys {
         for (dot, version) in set.values().filter(|(_, it)| it.expires_at_ms.is_some()) {
             let write = p13_integrity::write_of(&version.value).expect("a client wrote it");
             let settings = settings_of_expiry(version.expires_at_ms);
-            if self.stored.insert((write, *dot), settings).is_none() {
+            let value = StoredValue { rank: set.rank(), settings };
+            let known = self.stored.entry((write, *dot)).or_insert_with(|| {
                 new.push((write, settings));
+                value
+            });
+            if value.rank >= known.rank {
+                *known = value;
             }
         }
         new
@@ -239,7 +252,7 @@ impl CatalogRun<'_> {
 
     fn note_acknowledged(&mut self, KeyRequest { id, key, action, .. }: KeyRequest, dot: Dot) {
         let KeyAction::Put { quorum, .. } = action else { return };
-        let Some(settings) = self.keys.stored.get(&(id, dot)).copied() else { return };
+        let Some(&StoredValue { settings, .. }) = self.keys.stored.get(&(id, dot)) else { return };
         let history = self.history_of(key);
         if is_consensus(key.bucket) || quorum == Quorum::Strict {
             history.effective.insert(id, (dot.counter, settings));
