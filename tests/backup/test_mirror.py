@@ -1262,6 +1262,19 @@ def test_the_first_run_after_an_upgrade_names_a_bucket_that_the_source_lacks(clu
     assert west.kv("get", "key", "-b", "lost") == b"x"
 
 
+def test_a_write_during_the_last_scan_before_an_upgrade_is_no_loss(cluster):
+    east, west = cluster(1), cluster(1)
+    mirror = "mirror", *west.as_target(), "--once"
+    east.kv("put", "key", "old")
+    east.kv(*mirror)
+    forget_disks(east)
+    east.kv("put", "key", "new")
+    # A long scan would have ended only now.
+    (east.dir / "mirror-state/default.pairs").touch()
+    east.kv(*mirror)
+    assert west.kv("get", "key") == b"new"
+
+
 def test_the_targets_own_history_is_no_loss_during_an_upgrade(cluster):
     east, west = cluster(1), cluster(1)
     mirror = "mirror", *west.as_target(), "--once"

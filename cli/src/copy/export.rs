@@ -134,13 +134,9 @@ async fn export(options: &ExportArguments, output: Output) -> Outcome<ExitCode> 
     };
     let written = export.write(&buckets, options, &nodes).await;
     let Export { sink, values, keys, progress, left_out, code, .. } = export;
-    // If the writer thread failed, its error takes precedence.
-    let unwritable = |error: io::Error| match &file {
-        Some(path) => Failure::file("write", path, &error),
-        None => error.into(),
-    };
     let bytes = sink.position.bytes;
-    let destination = sink.close().map_err(unwritable)?;
+    // If the writer thread failed, its error takes precedence.
+    let destination = sink.close(file.as_deref())?;
     written?;
     // An export with hardly any keys may be that of a cluster that has lost its data.
     let is_emptied = destination.replaces_much_more(keys, bytes)?;
@@ -430,6 +426,7 @@ struct Sink {
     edits: mpsc::Sender<Edit>,
     writer: JoinHandle<io::Result<Destination>>,
     can_truncate: bool,
+    uses_temporary_directory: bool,
     position: Position,
     /// It ends with the sink, because the file may then become the only whole copy.
     _removal: Option<RemovalOnSignal>,
@@ -474,6 +471,8 @@ impl Sink {
             }
         };
         let can_truncate = matches!(destination, Destination::File { .. });
+        let uses_temporary_directory =
+            matches!(destination, Destination::File { is_beside: false, .. });
         let removal = match &destination {
             Destination::File { file, .. } => {
                 Some(RemovalOnSignal::of(file.path()).map_err(cannot_watch)?)
@@ -495,7 +494,14 @@ impl Sink {
             out.flush()?;
             Ok(out.into_parts().0)
         });
-        Ok(Sink { edits, writer, can_truncate, position: Position::default(), _removal: removal })
+        Ok(Sink {
+            edits,
+            writer,
+            can_truncate,
+            uses_temporary_directory,
+            position: Position::default(),
+            _removal: removal,
+        })
     }
 
     async fn line(&mut self, mut line: String) -> Outcome<()> {
@@ -516,10 +522,20 @@ impl Sink {
         sent.map_err(|_| Failure::unavailable("the export cannot be written"))
     }
 
-    /// Waits until all is written.
-    fn close(self) -> io::Result<Destination> {
+    /// Waits until all is written. `path` is the one that it was opened with.
+    fn close(self, path: Option<&Path>) -> Outcome<Destination> {
         drop(self.edits);
-        self.writer.join().expect("writing does not panic")
+        let written = self.writer.join().expect("writing does not panic");
+        written.map_err(|error| match path {
+            Some(path) if self.uses_temporary_directory => {
+                Failure::file("write to", &std::env::temp_dir(), &error).advise(format!(
+                    "The export goes there first, because the directory of {} is not writable. TMPDIR chooses another place.",
+                    path.display()
+                ))
+            }
+            Some(path) => Failure::file("write", path, &error),
+            None => error.into(),
+        })
     }
 }
 

@@ -92,7 +92,7 @@ pub(super) struct Marks {
     pub(super) damaged: BTreeSet<Key>,
     /// They may show an [earlier loss](super::earlier_loss).
     pub(super) suspects_earlier_loss: bool,
-    /// When a scan last compared the keys that both clusters have, in this run or an earlier one.
+    /// When the last scan began that has compared the keys that both clusters have, in this run or an earlier one.
     pub(super) compared_ms: u64,
     /// A scan is complete, and the status names all keys that it has kept.
     pub(super) knows_kept_keys: bool,

@@ -10,10 +10,10 @@
 //! A digest does not show that a large value's fragments are gone, and no node reports a value of which it has none. So a scan reads the
 //! target's large values after the target has lost disks. With `--overwrite`, it reads those that have no saved pair.
 
-use std::fs::{self, File};
+use std::fs::File;
 use std::io::{self, BufReader, BufWriter};
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, SystemTime};
 
 use futures_util::future::{join, join_all};
 use kvorum_protocol::message::{KeyDigest, KeyState};
@@ -25,7 +25,7 @@ use crate::copy::disks::Loss;
 use crate::copy::mirror::bucket::{BucketMirror, Copied};
 use crate::copy::mirror::created::CreatedSet;
 use crate::copy::mirror::key_file::KeyFile;
-use crate::copy::mirror::state::{Pair, read_pair, write_pair};
+use crate::copy::mirror::state::{Pair, read_pair, replace_pairs, write_pair};
 use crate::copy::scan::{Batch, KeyRange, RETRY_PAUSE, Scan, has_value, is_lasting, lower};
 use crate::keys::in_flight::InFlight;
 use crate::terminal::exit_code::ExitCode;
@@ -113,7 +113,7 @@ impl BucketMirror {
     pub(super) async fn scan(self: Arc<Self>) -> Outcome<()> {
         let bucket = &self.source.bucket;
         self.configuration.await_gateways().await;
-        let began = Instant::now();
+        let (began, began_at) = (Instant::now(), SystemTime::now());
         let disks = self.nodes.source_disks(began).await;
         self.guard.observe(&disks)?;
         self.suspect_earlier_loss(&disks)?;
@@ -125,7 +125,7 @@ impl BucketMirror {
         self.status.begin_scan(bucket);
         self.clone().replace_lost_copies(began).await;
         let unwritable = |error| Failure::file("write", &self.pairs, &error);
-        let mut found = self.compare(follows_loss).await.map_err(unwritable)?;
+        let mut found = self.compare(follows_loss, began_at).await.map_err(unwritable)?;
         let at_worst = Deletes { keys: found.extra.len(), of: found.extra.len() };
         let is_guarded = !self.overwrite && !self.only_compares;
         if is_guarded && found.extra.len() + found.missing.len() > 0 {
@@ -144,7 +144,7 @@ impl BucketMirror {
             self.await_reported_changes().await;
         }
         self.note_passed_guard()?;
-        self.copy_missing(&mut found.missing).await.map_err(unwritable)?;
+        self.copy_missing(&mut found.missing, began_at).await.map_err(unwritable)?;
         let mut deletes = InFlight::new();
         for keys in found.extra.batches().map_err(unwritable)? {
             let delete = self.clone().copy_listed(keys.map_err(unwritable)?, Vec::new());
@@ -204,7 +204,11 @@ impl BucketMirror {
 
     /// Copies the keys of both clusters that differ from their saved pairs, and saves the new pairs. No pair counts if the scan `follows_loss` in
     /// the target.
-    async fn compare(self: &Arc<Self>, follows_loss: bool) -> io::Result<FoundKeys> {
+    async fn compare(
+        self: &Arc<Self>,
+        follows_loss: bool,
+        began: SystemTime,
+    ) -> io::Result<FoundKeys> {
         let new = self.pairs.with_extension("new");
         let mut saved = self.saved_pairs()?.take_while(|_| !follows_loss).peekable();
         let mut out = BufWriter::new(create_state(&new)?);
@@ -265,8 +269,7 @@ impl BucketMirror {
         while let Some(ended) = copies.next().await {
             found.add_batch(ended, &mut out)?;
         }
-        out.into_inner()?;
-        fs::rename(new, &self.pairs)?;
+        replace_pairs(&self.pairs, (&new, out.into_inner()?), began)?;
         Ok(found)
     }
 
@@ -308,7 +311,11 @@ impl BucketMirror {
     }
 
     /// Copies the keys that the target lacks, and merges their pairs into the saved ones.
-    async fn copy_missing(self: &Arc<Self>, missing: &mut KeyFile) -> io::Result<()> {
+    async fn copy_missing(
+        self: &Arc<Self>,
+        missing: &mut KeyFile,
+        began: SystemTime,
+    ) -> io::Result<()> {
         if missing.len() == 0 {
             return Ok(());
         }
@@ -339,8 +346,7 @@ impl BucketMirror {
             merge(pairs)?;
         }
         saved.try_for_each(|pair| write_pair(&mut out, &pair))?;
-        out.into_inner()?;
-        fs::rename(new, &self.pairs)
+        replace_pairs(&self.pairs, (&new, out.into_inner()?), began)
     }
 
     fn saved_pairs(&self) -> io::Result<impl Iterator<Item = Pair> + use<>> {

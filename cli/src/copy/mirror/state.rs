@@ -12,6 +12,7 @@ use std::collections::BTreeSet;
 use std::fs::{self, File, TryLockError};
 use std::io::{self, Read, Write};
 use std::path::{Path, PathBuf};
+use std::time::SystemTime;
 
 use kvorum_client::Client;
 use kvorum_protocol::{BucketName, Key};
@@ -229,17 +230,30 @@ pub(super) fn read_json<T: DeserializeOwned>(file: &Path) -> Outcome<Option<T>> 
     let Some(bytes) = read_state(file)? else { return Ok(None) };
     let content = serde_json::from_slice(&bytes).map_err(|_| {
         Failure::new(ExitCode::Refused, format!("{} is damaged", file.display()))
-            .advise("Without it, the mirror may copy what the source has lost. Back up the target, and compare the bucket's settings in both clusters.")
+            .advise("Without it, the mirror may copy what the source has lost. Back up the target, and compare the bucket's settings and keys in both clusters.")
             .advise("Then delete this file, and run the mirror again.")
     })?;
     Ok(Some(content))
 }
 
-/// The time since a file was last written.
-pub(super) fn age_ms(file: &Path) -> Outcome<u64> {
-    let modified = fs::metadata(file).and_then(|metadata| metadata.modified());
-    let modified = modified.map_err(|error| Failure::file("read", file, &error))?;
-    Ok(modified.elapsed().map_or(0, |age| age.as_millis() as u64))
+/// Makes the `new` file a bucket's `pairs`, dated by the start of the scan that has found them.
+pub(super) fn replace_pairs(
+    pairs: &Path,
+    (new, file): (&Path, File),
+    scan_began: SystemTime,
+) -> io::Result<()> {
+    // Best effort: only its owner may date a file. Its creation then stands for the start.
+    let _ = file.set_modified(scan_began);
+    fs::rename(new, pairs)
+}
+
+/// The time since the scan began that has found these `pairs`. Release 2c35ca4 created the file then, and modified it later.
+pub(super) fn age_ms(pairs: &Path) -> Outcome<u64> {
+    let unreadable = |error| Failure::file("read", pairs, &error);
+    let metadata = fs::metadata(pairs).map_err(unreadable)?;
+    let modified = metadata.modified().map_err(unreadable)?;
+    let began = metadata.created().map_or(modified, |created| created.min(modified));
+    Ok(began.elapsed().map_or(0, |age| age.as_millis() as u64))
 }
 
 /// The files that have the extension of a bucket's state.
