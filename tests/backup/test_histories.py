@@ -124,6 +124,7 @@ def test_a_lost_old_version_is_named_keeps_its_last_copies_and_can_be_removed(cl
     source.corrupt_records(values[1][100:132])
     source.eventually("get", "state", "-b", "docs", "--revision", revisions[1], exits=7)
     assert f"--revision {revisions[1]}".encode() in source.kv("repair", "key", "state", "-b", "docs", exits=7)
+    assert b"intact copy of its archived contents" in source.kv("key", "why", "state", "-b", "docs", exits=7)
 
     source.kv("backup", "create", "repo", "--full", "--no-reuse", exits=7)
     assert b"backup 1 stays" in source.run(KV, "backup", "prune", "repo", "--keep-full", 1, "--accept-loss").stderr

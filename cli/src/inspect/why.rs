@@ -203,10 +203,9 @@ fn verdict(report: &KeyReport<'_>) -> String {
     if !silent.is_empty() {
         line += &format!("; {} did not answer", report.names(&silent));
     }
-    match report.large.lost() {
-        0 => line,
-        1 => line + "; 1 large value is lost",
-        lost => format!("{line}; {lost} large values are lost"),
+    match report.large.verdict() {
+        None => line,
+        Some(lost) => format!("{line}; {lost}"),
     }
 }
 

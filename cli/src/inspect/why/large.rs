@@ -27,6 +27,8 @@ pub(super) struct Incomplete {
     role: Role,
     /// What to do, if the value is lost.
     advice: Option<String>,
+    /// It is an old version whose contents are in a record of their own, and not in fragments.
+    is_archived: bool,
 }
 
 impl LargeValues {
@@ -81,6 +83,7 @@ impl LargeValues {
         let of_key = KeyValues::read(client, bucket, key).await;
         let incomplete = |value: &RepairedValue| Incomplete {
             role: of_key.role(value.dot.actor),
+            is_archived: value.parts == 0,
             advice: value.is_lost().then(|| of_key.advice(value.dot.actor, &lost)),
         };
         LargeValues::Checked(values.iter().map(incomplete).collect())
@@ -93,11 +96,27 @@ impl LargeValues {
         }
     }
 
+    /// The clause on lost values for the verdict's line.
+    pub(super) fn verdict(&self) -> Option<String> {
+        let LargeValues::Checked(values) = self else { return None };
+        let noun = if values.iter().any(|it| it.is_archived) { "value" } else { "large value" };
+        match self.lost() {
+            0 => None,
+            1 => Some(format!("1 {noun} is lost")),
+            lost => Some(format!("{lost} {noun}s are lost")),
+        }
+    }
+
     /// The findings, a line each.
     pub(super) fn lines(&self) -> Vec<String> {
-        let line = |Incomplete { role, advice }: &Incomplete| {
+        let line = |Incomplete { role, advice, is_archived }: &Incomplete| {
             let name = role.text().unwrap_or_else(|| "the value".to_owned());
             match advice {
+                Some(advice) if *is_archived => {
+                    format!(
+                        "{name} is lost: no owner has an intact copy of its archived contents. {advice}"
+                    )
+                }
                 Some(advice) => {
                     format!("{name} is lost: too few of its fragments are left. {advice}")
                 }
@@ -113,7 +132,7 @@ impl LargeValues {
     /// The values that lack fragments, as `kv repair ls` prints them; null if there was no check.
     pub(super) fn json(&self) -> Value {
         let LargeValues::Checked(values) = self else { return Value::Null };
-        let one = |Incomplete { role, advice }: &Incomplete| {
+        let one = |Incomplete { role, advice, .. }: &Incomplete| {
             let mut document =
                 json!({ "state": if advice.is_some() { "lost" } else { "at_risk" } });
             merge(&mut document, role.json());
