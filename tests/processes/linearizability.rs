@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use kvorum_simulations::checkers::p26_linearizability::{Answer, Call};
+use kvorum_simulations::checkers::p26_linearizability::{Answer, Call, Write};
 use todc_utils::{Action, History, Specification, WGLChecker};
 
 use crate::dev::directory;
@@ -46,16 +46,50 @@ impl Specification for Register {
     }
 }
 
-fn is_linearizable(calls: &[Call]) -> bool {
-    let mut events = Vec::new();
-    for (process, call) in calls.iter().enumerate() {
-        let ended = if call.answer == Answer::Unknown { i64::MAX } else { call.ended };
-        events.push((call.began, (process, Action::Call(*call))));
-        events.push((ended, (process, Action::Response(*call))));
+/// A [`Register`] that takes the answered calls only in the order of their revisions, and counts them.
+///
+/// Any valid order can be rearranged like that. Without this limit, the search is exponential in the number of concurrent calls, and does not
+/// end after a stall on a slow machine.
+struct InOrder;
+
+impl Specification for InOrder {
+    type State = (Register, usize);
+    /// An answered call has its position in that order.
+    type Operation = (Call, usize);
+
+    fn init() -> (Register, usize) {
+        (Register::init(), 0)
     }
-    events.sort_by_key(|(at, _)| *at);
+
+    fn apply(
+        (call, position): &(Call, usize),
+        (now, answered): &Self::State,
+    ) -> (bool, Self::State) {
+        let (is_valid, next) = Register::apply(call, now);
+        match call.answer {
+            Answer::Unknown => (is_valid, (next, *answered)),
+            _ => (is_valid && position == answered, (next, answered + 1)),
+        }
+    }
+}
+
+fn is_linearizable(calls: &[Call]) -> bool {
+    let mut calls = calls.to_vec();
+    calls.sort_by_key(|call| match call.answer {
+        Answer::Applied(revision) => (revision, i64::MIN),
+        Answer::Saw(revision) | Answer::Read(revision, _) => (revision, call.began),
+        Answer::Unknown | Answer::Listed => (u64::MAX, call.began),
+    });
+    let mut events = Vec::new();
+    for (position, call) in calls.into_iter().enumerate() {
+        let ended = if call.answer == Answer::Unknown { i64::MAX } else { call.ended };
+        events.push((call.began, (position, Action::Call((call, position)))));
+        events.push((ended, (position, Action::Response((call, position)))));
+    }
+    // A call that begins at the very time when another ends is concurrent with it.
+    events.sort_by_key(|(at, (_, action))| (*at, matches!(action, Action::Response(_))));
     let actions = events.into_iter().map(|(_, action)| action).collect();
-    WGLChecker::<Register>::is_linearizable(History::from_actions(actions))
+    WGLChecker::<InOrder>::is_linearizable(History::from_actions(actions))
 }
 
 /// Runs `kv chaos run`. Returns the number of keys that the checker rejects, and all calls.
@@ -77,7 +111,7 @@ fn evaluate(scenario: &str, arguments: &str, code: i32) -> (usize, Vec<Call>) {
 
 #[test]
 fn another_checker_accepts_the_histories_of_kills_pauses_partitions_a_wipe_and_a_replacement() {
-    // The built-in scenario at a lower rate, because that checker is exponential in the number of concurrent operations.
+    // The built-in scenario at a lower rate, because that checker is exponential in the number of writes with an unknown outcome.
     let text = include_str!("../../simulations/scenarios/compare-and-set.toml");
     let text = format!(
         "partitions = 16\n{}",
@@ -90,6 +124,19 @@ fn another_checker_accepts_the_histories_of_kills_pauses_partitions_a_wipe_and_a
         calls.iter().filter(is_swap).filter(|it| matches!(it.answer, Answer::Applied(_))).count()
             > 50
     );
+}
+
+#[test]
+fn it_decides_on_many_concurrent_calls_and_rejects_a_stale_read() {
+    let call = |id: u32, write, answer| Call { id, began: -i64::from(id), ended: 1, write, answer };
+    let mut calls = Vec::new();
+    for id in 1..=40 {
+        calls.push(call(id, Some(Write::default()), Answer::Applied(id.into())));
+        calls.push(call(id, None, Answer::Read(id.into(), id)));
+    }
+    assert!(is_linearizable(&calls));
+    calls.push(Call { began: 2, ended: 3, ..call(0, None, Answer::Read(39, 39)) });
+    assert!(!is_linearizable(&calls));
 }
 
 #[test]
