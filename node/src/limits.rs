@@ -560,5 +560,8 @@ pub const ARCHIVE_READS: usize = 2;
 /// How long the notices of removed versions accumulate. The removal is then normally chosen, and one read covers several.
 pub const ARCHIVE_NOTICE_MS: u64 = 1_000;
 
+/// How long the other owners leave a removed version's contents to the first one.
+pub const ARCHIVE_RECHECK_MS: u64 = 5_000;
+
 /// The notices that wait for archive GC. The daily sweep finds the contents of further ones.
 pub const ARCHIVE_NOTICES: usize = 65_536;

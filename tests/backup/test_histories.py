@@ -135,6 +135,20 @@ def test_a_lost_old_version_is_named_keeps_its_last_copies_and_can_be_removed(cl
     source.eventually("status")
 
 
+def test_the_space_of_versions_returns_although_an_owner_has_missed_them(cluster):
+    site = cluster(3)
+    docs, keys = versioned(site), [f"key{number}".encode() for number in range(20)]
+    site.kill(["n3"])
+    revisions = [(key, docs.put(key, random.randbytes(50_000)).revision) for _ in range(3) for key in keys]
+    site.start_node("n3")
+    site.eventually("tasks", "pause", "anti-entropy")
+    for key, revision in revisions:
+        docs.delete_version(key, revision)
+    site.eventually("tasks", "resume")
+    site.eventually("status")
+    until(lambda: all(node["figures"]["live_bytes"] < 50_000 for node in site.doc("status")["nodes"]))
+
+
 def test_status_warns_before_a_key_is_full(cluster):
     site = cluster(1)
     docs = versioned(site)

@@ -1,15 +1,18 @@
 //! Deletes the archived contents of removed versions.
 //!
-//! Each owner's store gives notice when a record loses an archived version, and the first reachable owner acts on it. A version may also be
-//! removed while a write stores its contents, which only that write's coordinator notices. Notices are kept only in memory. So once a day, a *sweep* takes all archived contents as notices.
+//! Each owner's store gives notice when a record loses an archived version, and the first reachable owner acts on it. That one gets no
+//! notice if it has missed the version's archiving. So each owner *rechecks* a few seconds later, and acts if the contents are still there.
+//! A version may also be removed while a write stores its contents, which only that write's coordinator notices.
+//!
+//! Notices are kept only in memory. So once a day, a *sweep* takes all archived contents as notices.
 //!
 //! A notice proves nothing, because the removal may never be chosen. Contents are deleted only if a linearizable read lacks their version.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use bytes::Bytes;
 use kvorum_protocol::message::{
-    Delete, GetVersions, KeyVersion, OwnerCause, Put, Request, RequestError, RequestOptions,
+    Delete, Get, GetVersions, KeyVersion, OwnerCause, Put, Request, RequestError, RequestOptions,
     Response, TaskKind,
 };
 use kvorum_protocol::version::ArchiveId;
@@ -36,11 +39,21 @@ struct Notice {
     is_only_here: bool,
 }
 
+/// Contents that another owner should have deleted by a certain time.
+#[derive(Clone, Debug)]
+struct Recheck {
+    due_ns: u64,
+    key: RecordKey,
+    id: ArchiveId,
+}
+
 /// The notices that wait, and the machines that work on the earlier ones.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct ArchiveGc {
     notices: Notices,
     count: usize,
+    /// The earliest first.
+    rechecks: VecDeque<Recheck>,
     /// When the notices are next looked at, in monotonic nanoseconds.
     due_ns: Option<u64>,
     /// Either may have ended.
@@ -50,10 +63,25 @@ pub(crate) struct ArchiveGc {
 
 impl ArchiveGc {
     pub(crate) fn note(&mut self, now: Now, key: RecordKey, id: ArchiveId) {
+        if self.rechecks.len() < limits::ARCHIVE_NOTICES {
+            let due_ns = now.after_ms(limits::ARCHIVE_RECHECK_MS);
+            self.rechecks.push_back(Recheck { due_ns, key: key.clone(), id });
+        }
         if self.count < limits::ARCHIVE_NOTICES {
             self.count += usize::from(self.notices.entry(key).or_default().ids.insert(id));
-            self.due_ns.get_or_insert(now.after_ms(limits::ARCHIVE_NOTICE_MS));
         }
+        let soon_ns = now.after_ms(limits::ARCHIVE_NOTICE_MS);
+        self.due_ns = Some(self.due_ns.map_or(soon_ns, |due_ns| due_ns.min(soon_ns)));
+    }
+
+    /// Takes the notices, and the rechecks that are due.
+    fn take_work(&mut self, now: Now) -> Collection {
+        let due = self.rechecks.partition_point(|it| it.due_ns <= now.mono_ns);
+        let rechecks = self.rechecks.drain(..due).collect();
+        let soon_ns = now.after_ms(limits::ARCHIVE_NOTICE_MS);
+        self.due_ns = self.rechecks.front().map(|next| next.due_ns.max(soon_ns));
+        self.count = 0;
+        Collection { notices: std::mem::take(&mut self.notices), rechecks, ..Collection::default() }
     }
 
     /// Takes the contents that a write has stored, and the state that it has then found or made.
@@ -91,9 +119,7 @@ impl Engine {
             gc.due_ns = Some(now.after_ms(limits::ARCHIVE_NOTICE_MS));
             return;
         }
-        (gc.due_ns, gc.count) = (None, 0);
-        let collection =
-            Collection { notices: std::mem::take(&mut gc.notices), ..Collection::default() };
+        let collection = gc.take_work(now);
         self.archive_gc.collection =
             Some(self.start(now, Box::new(collection), None, Kind::Background));
     }
@@ -118,10 +144,11 @@ impl Engine {
     }
 }
 
-/// Works on notices, a few keys at a time. A request that fails is left to the next sweep.
+/// Works on notices, a few keys at a time. A request that fails is left to a recheck, or to the next sweep.
 #[derive(Clone, Default)]
 struct Collection {
     notices: Notices,
+    rechecks: Vec<Recheck>,
     /// The buckets whose archives have yet to be scanned for further notices. The last one is scanned from `after` on.
     unswept: Vec<(BucketName, ClassId)>,
     after: Option<Key>,
@@ -135,6 +162,8 @@ struct Collection {
 enum Purpose {
     /// Finds out which of these versions the key still has.
     Read(RecordKey, BTreeSet<ArchiveId>),
+    /// Finds out whether the contents of this version are still stored.
+    Recheck(RecordKey, ArchiveId),
     /// Deletes this key of an archive.
     Delete(BucketName, Key),
     Overwrite,
@@ -193,6 +222,15 @@ impl Collection {
                 let get = GetVersions { bucket, key: key.key.clone(), revision: None, options };
                 self.queue(Request::GetVersions(get), Purpose::Read(key, ids));
             }
+        }
+        while self.purposes.len() < limits::ARCHIVE_REQUESTS
+            && let Some(Recheck { key, id, .. }) = self.rechecks.pop()
+        {
+            let Some(archive_key) = id.key(&key.key) else { continue };
+            let options = RequestOptions { r: Some(1), ..RequestOptions::new(OperationId(0)) };
+            let get =
+                Get { about_only: true, ..Get::new(key.bucket.archive(), archive_key, options) };
+            self.queue(Request::Get(get), Purpose::Recheck(key, id));
         }
     }
 
@@ -276,6 +314,11 @@ impl Machine for Collection {
         match (self.purposes[index].clone(), response) {
             (Purpose::Read(key, ids), Response::Versions(done)) => {
                 self.queue_deletes(turn, (key, ids), &done.versions);
+            }
+            (Purpose::Recheck(key, id), Response::Get(done)) if !done.values.is_empty() => {
+                let notice = self.notices.entry(key).or_default();
+                notice.ids.insert(id);
+                notice.is_only_here = true;
             }
             (Purpose::Delete(bucket, key), Response::Error { error })
                 if is_of_corruption(&error) =>
