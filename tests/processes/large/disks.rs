@@ -49,6 +49,26 @@ fn a_directory_of_fragments_that_is_created_again_is_filled_before_the_status_is
     assert!(count_files() >= before);
 }
 
+#[test]
+fn a_pause_of_fragment_gc_keeps_garbage_and_does_not_stop_reconstruction() {
+    let mut site = Site::start(3);
+    put(&site, 0..2);
+    let is_settled = |node: &&str| metrics_of(&site, node)["kvorum_large_values_unsettled"] < 1.0;
+    until("the values are settled", || NODES.iter().all(is_settled).then_some(()));
+    site.patiently(&["tasks", "pause", "fragment-gc"]);
+    site.patiently(&["delete", "0"]);
+    // The urgent pass visits the deleted value before it settles the next one.
+    put(&site, 2..3);
+    let unsettled = || metrics_of(&site, "n1")["kvorum_large_values_unsettled"];
+    until("only the deleted value is unsettled", || (unsettled() < 2.0).then_some(()));
+    assert!(metrics_of(&site, "n1")["kvorum_fragments"] >= 6.0);
+
+    site.stop("n3");
+    wipe(&site.directory("n3"));
+    start_and_await_readiness(&mut site, "n3");
+    assert!(metrics_of(&site, "n3")["kvorum_fragments"] >= 4.0);
+}
+
 /// On three nodes a value survives the loss of one, so a single readiness that comes too early loses it.
 #[test]
 fn readiness_alone_guides_the_replacement_of_all_disks() {

@@ -173,6 +173,8 @@ struct UploadLookup {
     has_corrupt_record: bool,
     /// When the lookup started, in monotonic nanoseconds.
     asked_ns: u64,
+    /// Fragment GC is paused, so the verdict must not lead to a removal.
+    keeps_garbage: bool,
 }
 
 impl Engine {
@@ -187,6 +189,7 @@ impl Engine {
             has_expired: false,
             has_corrupt_record: false,
             asked_ns: now.mono_ns,
+            keeps_garbage: false,
         };
         self.start(now, Box::new(look_up), None, Kind::Background);
     }
@@ -208,6 +211,13 @@ impl UploadLookup {
         }
         away.retain(|node| !turn.reaches(*node));
         turn.undecided.write(self).note(self.query.upload, &away);
+        let verdict = match verdict {
+            Verdict::Replaced | Verdict::Unknown if self.keeps_garbage => Verdict::Postponed,
+            Verdict::Value { manifest, .. } if self.keeps_garbage => {
+                Verdict::Value { manifest, is_agreed: false }
+            }
+            verdict => verdict,
+        };
         turn.report_verdict(self.query.number, verdict);
         Progress::Done
     }
@@ -230,7 +240,12 @@ impl UploadLookup {
     }
 
     fn begin(&mut self, turn: &mut Turn<'_>) -> Progress {
-        if let Some((kind, bytes)) = self.query.work {
+        if let Some((mut kind, bytes)) = self.query.work {
+            // Every visit begins with this lookup. One that would find missing fragments must not wait for fragment GC to resume.
+            self.keeps_garbage = kind == TaskKind::Collections && turn.scheduler.is_paused(kind);
+            if self.keeps_garbage {
+                kind = TaskKind::Mendings;
+            }
             if let Err(at_ns) = turn.begin_step(kind, None) {
                 // The caller runs only a few jobs at a time, so paused work must not block more urgent work.
                 let waited_ms = (turn.now.mono_ns - self.asked_ns) / NS_PER_MS;
