@@ -3,8 +3,6 @@
 Usage: ``large_values.py READY``, where READY is the line that ``kv dev --json`` prints when its cluster is ready.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import io

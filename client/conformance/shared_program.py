@@ -6,8 +6,6 @@ add to, beginning with keys that nobody has written yet.
 Usage: ``shared_program.py SECONDS READY``, where READY is the line that ``kv dev --json`` prints when its cluster is ready.
 """
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import json

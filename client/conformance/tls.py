@@ -3,8 +3,6 @@
 Usage: ``tls.py KV DIRECTORY PROGRAM ARGUMENT...``. The description has an extra field, ``identity``: the client's directory.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import signal

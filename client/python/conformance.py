@@ -4,8 +4,6 @@ Usage: ``conformance.py CASES READY``, where READY is the line that ``kv dev --j
 is ready, or that ``client/conformance/tls.py`` makes up for nodes that speak TLS.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import signal

@@ -11,11 +11,11 @@ import signal
 import struct
 import subprocess
 import time
+from compression import zstd
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
-import zstandard
 from harness import KV, MIB, client, code, until
 from support import SEED, Cluster, Writers, change, contents, fill
 
@@ -1633,9 +1633,9 @@ def test_a_backup_of_2c35ca4_is_restored_although_it_has_missed_that_versioning_
 def remove_disks(file):
     """Makes a manifest like one of release 2c35ca4."""
     old_frame, checksum_header = file.read_bytes()[:-24], file.read_bytes()[-24:-16]
-    manifest = json.loads(zstandard.decompress(old_frame))
+    manifest = json.loads(zstd.decompress(old_frame))
     del manifest["disks"]
-    frame = zstandard.compress(json.dumps(manifest).encode())
+    frame = zstd.compress(json.dumps(manifest).encode())
     file.write_bytes(frame + checksum_header + hash16(frame))
 
 

@@ -1314,7 +1314,9 @@ def test_a_run_that_cannot_read_an_acl_does_not_accept_its_loss(cluster):
     east.kv(*mirror)
     # The source appears to have a new disk, and an older ACL.
     file = east.dir / "mirror-state/site.catalog-disks"
-    file.write_text(json.dumps({name: 1 if len(name) == 32 else it for name, it in json.loads(file.read_text()).items()}))
+    file.write_text(
+        json.dumps({name: 1 if len(name) == 32 else it for name, it in json.loads(file.read_text()).items()})
+    )
     s3.put_bucket_acl(Bucket="site", ACL="public-read")
     east.kv(*mirror, "--token-file", "narrow")
     east.kv(*mirror, exits=7)

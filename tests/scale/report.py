@@ -114,7 +114,7 @@ def print_table(section, sizes, medians):
     for figure, builds in medians.items():
         rows = {build: [*values, ratio(values[1], values[0])] for build, values in builds.items()}
         if "baseline" in builds:
-            rows["ratio"] = list(map(ratio, builds["own"], builds["baseline"]))
+            rows["ratio"] = list(map(ratio, builds["own"], builds["baseline"], strict=True))
         for row, (label, values) in enumerate(rows.items()):
             print(f"  {figure if row == 0 else '':52}{label:10}" + "".join(map(cell, values)), flush=True)
 

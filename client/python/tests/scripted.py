@@ -1,7 +1,5 @@
 """A fake node whose responses are scripted by the test."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
@@ -86,7 +84,7 @@ class Node:
                 else:
                     self.last_on = number
                 answering.append(asyncio.create_task(self._respond(request_id, request, writer)))
-        except (asyncio.IncompleteReadError, ConnectionError):
+        except asyncio.IncompleteReadError, ConnectionError:
             self.ended += 1
             writer.close()
 

@@ -1,7 +1,5 @@
 """Retries, pipelining and error reporting, tested against a scripted node."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Awaitable, Callable

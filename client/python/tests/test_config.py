@@ -1,7 +1,5 @@
 """A program finds its cluster where ``kv`` finds it, however the files were saved, and no error shows a secret."""
 
-from __future__ import annotations
-
 import asyncio
 import codecs
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Conditions, the retry rules of ``consensus`` buckets, and updates with a function."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 import time

@@ -1,7 +1,5 @@
 """A write with a context replaces exactly the versions read, including when the read found nothing."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

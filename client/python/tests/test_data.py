@@ -1,7 +1,5 @@
 """Keys and values are bytes. Text is accepted only with ``text=True``, and otherwise rejected with advice."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from typing import Any

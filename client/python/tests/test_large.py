@@ -1,7 +1,5 @@
 """Uploads and downloads preserve values of any size, despite lost responses and failed nodes."""
 
-from __future__ import annotations
-
 import asyncio
 import copy
 import gzip

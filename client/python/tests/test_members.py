@@ -1,7 +1,5 @@
 """The client tracks membership changes and needs its configured endpoints only once."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import Awaitable, Callable

@@ -1,7 +1,5 @@
 """A program can fork or exit at any time without hangs or warnings."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import re
@@ -18,7 +16,10 @@ import kvorum
 from kvorum import messages
 
 FORKING = ("-W", "ignore:This process:DeprecationWarning")
-"""From Python 3.12 on a program is warned when it forks with several threads, of which the plain client has one."""
+"""A program is warned when it forks with several threads, of which the plain client has one."""
+
+SPAWNING = ("-W", "ignore:Module globals is missing:DeprecationWarning")
+"""Python itself causes this in any spawned process that creates an event loop in development mode."""
 
 SLOW_CALLBACK = re.compile(r"^Executing <.*> took [\d.]+ seconds\n", re.MULTILINE)
 """In development mode, asyncio reports every step that takes over 100 ms. That depends on the machine's load."""
@@ -46,6 +47,7 @@ def run(program: str) -> tuple[str, Node]:
                 "-W",
                 "error",
                 *FORKING,
+                *SPAWNING,
                 "-c",
                 textwrap.dedent(program),
                 node.endpoint,

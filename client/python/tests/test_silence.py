@@ -1,7 +1,5 @@
 """The client abandons a connection only when it receives no bytes at all."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Awaitable, Callable

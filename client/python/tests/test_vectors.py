@@ -1,7 +1,5 @@
 """Encodes and decodes every golden vector, with and without the extra fields of a later version."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A watch finds every change, whatever the order of notices, reads and scans."""
 
-from __future__ import annotations
-
 import asyncio
 import functools
 import threading

@@ -50,7 +50,7 @@ class Store(Cluster):
     def read_value(self, bucket, key, version):
         try:
             value = b"".join(bucket.pieces(key, version))
-        except (kvorum.errors.Damaged, kvorum.errors.Unavailable):
+        except kvorum.errors.Damaged, kvorum.errors.Unavailable:
             # While a node is down, a lost value looks unavailable.
             return Version(version.size, is_lost=True)
         except kvorum.errors.NoAnswer:

@@ -1,7 +1,5 @@
 """Value metadata: write time, content type and user-defined tags."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass
 

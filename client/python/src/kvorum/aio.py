@@ -14,8 +14,6 @@
 Requests that are awaited together (``asyncio.gather``) share one connection to each node and are in flight at the same time.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import dataclasses
@@ -23,7 +21,7 @@ import itertools
 import os
 from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence, Sized
 from types import TracebackType
-from typing import Any, Generic, Literal, TypedDict, TypeVar, Unpack, cast, overload
+from typing import Any, Generic, Literal, TypedDict, Unpack, cast, overload
 
 from kvorum import config, download, errors, messages, upload
 from kvorum.about import described
@@ -44,8 +42,6 @@ KEY_BYTES = 4096
 PAGE_ITEMS = 1000
 BATCH_ITEMS = 1024
 OPERATION_ITEMS = 1024
-
-T = TypeVar("T")
 
 
 def check_key(key: Any, text: bool = False) -> bytes:
@@ -345,7 +341,7 @@ class Client:
         return revoked.tokens[0]
 
 
-def _batch(items: Iterable[T]) -> list[T]:
+def _batch[T](items: Iterable[T]) -> list[T]:
     """The items of a batch. An iterator is read no further than the limit.
 
     :raises TooLarge: when there are too many. Nothing was sent.
@@ -811,7 +807,7 @@ class Bucket(Generic[Data]):
         outcomes = [item.error if isinstance(item, messages.Failed) else item for item in done.outcomes]
         return [LargeValue() if _holds_large(item) else item for item in outcomes]
 
-    async def _call(
+    async def _call[T](
         self,
         request: messages.DataRequest,
         kind: type[T],

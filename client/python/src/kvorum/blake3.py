@@ -1,7 +1,5 @@
 """The two uses of BLAKE3: hashes of keys and values, and digests of secrets."""
 
-from __future__ import annotations
-
 from blake3 import blake3
 
 

@@ -1,7 +1,5 @@
 """Messages for membership and rebalancing, as used by ``kv cluster``: section 20 of ``protocol/README.md``."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Annotated
 

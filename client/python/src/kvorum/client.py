@@ -10,8 +10,6 @@
 Threads may share it; their requests are in flight together. Forked processes may share it, too; each opens its own connections.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import functools
@@ -20,7 +18,7 @@ import selectors
 import threading
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Iterator
 from types import TracebackType
-from typing import Any, Concatenate, Generic, Literal, ParamSpec, Self, TypeVar, Unpack, overload
+from typing import Any, Concatenate, Generic, Literal, Self, Unpack, overload
 
 from kvorum import aio, messages
 from kvorum.consensus import Updater
@@ -31,10 +29,6 @@ from kvorum.errors import ConnectError, KvorumError
 from kvorum.processes import Inherited, leave_to_parent
 from kvorum.routing import Topology
 from kvorum.watch import WatchEvent
-
-P = ParamSpec("P")
-T = TypeVar("T")
-A = TypeVar("A")
 
 _DRAIN_S = 1.0
 """How long calls in other threads may take to end when the client is closed."""
@@ -89,7 +83,7 @@ class _Background(Inherited):
         self._begin()
         return left
 
-    def run(self, work: Coroutine[Any, Any, T]) -> T:
+    def run[T](self, work: Coroutine[Any, Any, T]) -> T:
         """Runs a coroutine and returns its result."""
         with self._lock:
             if self.is_closed:
@@ -158,7 +152,7 @@ def connect(
         raise
 
 
-class _Blocking(Generic[A]):
+class _Blocking[A]:
     """A client or bucket of :mod:`kvorum.aio`, and the loop on which it runs."""
 
     def __init__(self, background: _Background, awaited: A) -> None:
@@ -166,7 +160,9 @@ class _Blocking(Generic[A]):
         self._client = awaited
 
 
-def _blocking(method: Callable[Concatenate[A, P], Coroutine[Any, Any, T]]) -> Callable[Concatenate[_Blocking[A], P], T]:
+def _blocking[A, **P, T](
+    method: Callable[Concatenate[A, P], Coroutine[Any, Any, T]],
+) -> Callable[Concatenate[_Blocking[A], P], T]:
     """The blocking form of a method of the asyncio client, with the same signature and documentation."""
 
     def call(self: _Blocking[A], /, *arguments: P.args, **named: P.kwargs) -> T:
@@ -175,7 +171,7 @@ def _blocking(method: Callable[Concatenate[A, P], Coroutine[Any, Any, T]]) -> Ca
     return functools.update_wrapper(call, method)
 
 
-def _iterated(
+def _iterated[A, **P, T](
     method: Callable[Concatenate[A, P], AsyncIterator[T]],
 ) -> Callable[Concatenate[_Blocking[A], P], Iterator[T]]:
     """The blocking form of a method that yields."""
@@ -189,7 +185,7 @@ def _iterated(
     return functools.update_wrapper(iterate, method)
 
 
-async def _next(awaited: AsyncIterator[T]) -> T | None:
+async def _next[T](awaited: AsyncIterator[T]) -> T | None:
     return await anext(awaited, None)
 
 

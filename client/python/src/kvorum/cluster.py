@@ -8,15 +8,13 @@ The configured endpoints are needed only to connect. The client then tracks the 
 replacement of every node. A removed node may report a stale member list, so the members of the newest layout seen are asked first.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os
 import random
 import weakref
 from dataclasses import dataclass
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 from kvorum import messages
 from kvorum.connection import CONNECT_PATIENCE_S, SILENCE_S, Connection, Lost, NotSent, Silent
@@ -126,8 +124,6 @@ _TRANSFER_STEPS = (messages.PlacePart, messages.FinishUpload, *_BULK)
 
 _PLACED = (messages.PutPiece, messages.SealPart)
 """Requests for specific fragment holders. If those fail, the part is placed again instead of retrying."""
-
-T = TypeVar("T")
 
 
 class _Link:
@@ -316,7 +312,7 @@ class Cluster:
                     outdated = fresh
                 except Silent:
                     self.abandon(connection)
-                except (KvorumError, NotSent, Lost, TimeoutError):
+                except KvorumError, NotSent, Lost, TimeoutError:
                     continue
             if outdated is None:
                 await self.connect()
@@ -324,7 +320,7 @@ class Cluster:
                 self._remember(outdated)
             return self.topology
 
-    async def call(
+    async def call[T](
         self,
         request: messages.Request,
         kind: type[T],
@@ -341,7 +337,7 @@ class Cluster:
         given = self.deadline_s if deadline_s is None else deadline_s
         return _Operation(self, request, min(given, messages.DEADLINE_MAX_MS / 1000), session)
 
-    async def ask_node(self, node: bytes, request: messages.Request, kind: type[T]) -> T:
+    async def ask_node[T](self, node: bytes, request: messages.Request, kind: type[T]) -> T:
         """Asks this node, once."""
         connection = await self._reach(node, insists=True)
         try:
@@ -421,7 +417,7 @@ class Cluster:
                         if not is_cut_off and not connection.supports(local):
                             continue
                         other = await self._fetch(connection, TOPOLOGY_PATIENCE_S)
-                    except (KvorumError, NotSent, Lost, TimeoutError):
+                    except KvorumError, NotSent, Lost, TimeoutError:
                         continue
                     if other.reaches_majority() and other.version >= known.version:
                         return other
@@ -580,7 +576,7 @@ class _Operation:
         self.node: bytes | None = None
         """The node to try first. After a success, the node that answered."""
 
-    async def run(self, kind: type[T]) -> T:
+    async def run[T](self, kind: type[T]) -> T:
         """Returns the response, which must have the type ``kind``."""
         next_at = await self._ask_next()
         # The caller gets this answer if no other node does better.

@@ -5,8 +5,6 @@ config file always supplies the certificates, and the node ids of the addresses 
 only to nodes that it lists or whose certificate is verified.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import re
@@ -130,7 +128,7 @@ class _Config:
             configured, members = (
                 [Endpoint.parse(str(text)) for text in saved[name]] for name in ("configured", "members")
             )
-        except (ValueError, KeyError, TypeError):
+        except ValueError, KeyError, TypeError:
             return []
         if configured != self.endpoints:
             return []

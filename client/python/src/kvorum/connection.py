@@ -4,8 +4,6 @@ Frames of one turn of the event loop are written at once. When the stream ends, 
 answers are dropped.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import dataclasses

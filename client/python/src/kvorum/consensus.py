@@ -1,7 +1,5 @@
 """The loops for ``consensus`` buckets: the read-modify-write of ``Bucket.update``, and the stale items of a batch."""
 
-from __future__ import annotations
-
 import asyncio
 import dataclasses
 import random

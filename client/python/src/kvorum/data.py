@@ -7,23 +7,14 @@ Only message fields of the type :data:`Data` hold user data and are converted. N
 Fields(changes=(FieldChange(name=b'tags', change=Add(elements=(b'new',))),))
 """
 
-from __future__ import annotations
-
 import dataclasses
 import functools
 import typing
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
-if TYPE_CHECKING:
-    # Only type checkers need the default type.
-    from typing_extensions import TypeVar
-
-    Data = TypeVar("Data", bound=bytes | str, default=bytes)
-else:
-    Data = typing.TypeVar("Data")
-
-T = typing.TypeVar("T")
+# All messages share this variable instead of declaring their own, because the conversion finds the fields by it.
+Data = typing.TypeVar("Data", bound=bytes | str, default=bytes)
 
 
 def sent(given: Any, text: bool) -> Any:
@@ -34,7 +25,7 @@ def sent(given: Any, text: bool) -> Any:
     return _each(given, _as_text if text else _as_bytes)
 
 
-def returned(answer: T) -> T:
+def returned[T](answer: T) -> T:
     """Decodes the user data in a response to ``str``.
 
     :raises UnicodeDecodeError: if it is not valid UTF-8.

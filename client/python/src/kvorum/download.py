@@ -4,8 +4,6 @@ Pieces are prefetched. If a part is read in full, its hash is verified before it
 without an error therefore proves it intact.
 """
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import io
@@ -32,7 +30,7 @@ async def pieces(
     start: int,
     stop: int | None,
     deadline: float | None,
-) -> AsyncGenerator[bytes, None]:
+) -> AsyncGenerator[bytes]:
     """The bytes of a version that a get of the key has returned, from ``start`` to ``stop``."""
     if version.large is None:
         if version.left_out:

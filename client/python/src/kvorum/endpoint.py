@@ -6,8 +6,6 @@ Endpoint(host='127.0.0.1', port=7401, node=None, plain=False)
 '::1'
 """
 
-from __future__ import annotations
-
 import base64
 import contextlib
 import functools
@@ -202,7 +200,7 @@ def _revoked_serials(path: Path) -> set[int]:
             # The third sequence lists the certificates, after the algorithm and the issuer (RFC 5280, 5.1).
             for entries in [content for tag, content in _elements(signed) if tag == _SEQUENCE][2:]:
                 serials.update(int.from_bytes(_elements(entry)[0][1]) for _, entry in _elements(entries))
-    except (IndexError, ValueError):
+    except IndexError, ValueError:
         raise ValueError(f"{path}: the revocation list is damaged") from None
     return serials
 

@@ -13,8 +13,6 @@ Retry(after_ms=50, refresh=False)
 True
 """
 
-from __future__ import annotations
-
 import enum
 from dataclasses import dataclass
 from typing import Annotated, Any, ClassVar

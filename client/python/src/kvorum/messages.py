@@ -1,7 +1,5 @@
 """Request and response types, with the fields specified in ``protocol/README.md``."""
 
-from __future__ import annotations
-
 import dataclasses
 import os
 import time

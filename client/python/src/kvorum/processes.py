@@ -5,8 +5,6 @@ sending a TLS shutdown or unregistering a socket. So the child redirects each de
 connections on demand.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import threading

@@ -4,8 +4,6 @@
 2 members must agree, but only 1 can vote
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import ClassVar
 

@@ -3,8 +3,6 @@
 Nodes forward misrouted requests, so a stale topology costs a hop but never causes a wrong result.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from typing import Any

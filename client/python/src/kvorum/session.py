@@ -8,8 +8,6 @@
 ...     elsewhere = kvorum.Session(session.token)  # in another process, which was given the token
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 

@@ -4,8 +4,6 @@ A part may have to be resent. A file is simply read again. For a pipe or iterato
 avoid holding 64 MiB in memory.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import gzip

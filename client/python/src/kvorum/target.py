@@ -1,7 +1,5 @@
 """The output file of a download. An existing file is replaced only on success, and keeps its owner, permissions and links."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import os

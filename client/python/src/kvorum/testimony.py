@@ -1,7 +1,5 @@
 """Diagnostic messages: replica reports, tombstone GC and background tasks, as specified in ``protocol/README.md``."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Annotated
 

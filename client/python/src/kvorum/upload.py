@@ -4,13 +4,11 @@ A small value uses an ordinary put. A large one uses a multipart *upload*, with 
 becomes visible once all parts are durable. A failed part is resent with a new placement.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import dataclasses
 from collections.abc import Callable, Iterable, Mapping
-from typing import Any, TypeVar
+from typing import Any
 
 from kvorum import messages
 from kvorum.blake3 import hash16
@@ -64,8 +62,6 @@ _ABORT_S = 1.0
 
 _FATAL = (NoSuchBucket, NoSuchUpload, NotAllowed, Unauthenticated, Forbidden)
 """Errors that a new placement cannot fix."""
-
-T = TypeVar("T")
 
 
 def inline_bytes(core: Cluster, bucket: str) -> int:
@@ -156,7 +152,7 @@ class _Upload:
             await self._abort(upload)
         return done
 
-    async def _ask(self, request: Callable[..., messages.DataRequest], kind: type[T], *fields: Any) -> T:
+    async def _ask[T](self, request: Callable[..., messages.DataRequest], kind: type[T], *fields: Any) -> T:
         """Sends a request that precedes ``FinishUpload``."""
         options = messages.Options(messages.draw_operation())
         if request is messages.BeginUpload:
@@ -187,7 +183,7 @@ class _Upload:
     async def _abort(self, upload: int) -> None:
         await self._try(messages.AbortUpload, messages.PutDone, upload)
 
-    async def _try(self, request: Callable[..., messages.DataRequest], kind: type[T], upload: int) -> None:
+    async def _try[T](self, request: Callable[..., messages.DataRequest], kind: type[T], upload: int) -> None:
         """Sends a best-effort request that only frees space sooner."""
         asked = request(self._put.bucket, self._put.key, upload, messages.Options(messages.draw_operation()))
         with contextlib.suppress(KvorumError):
@@ -317,7 +313,7 @@ class _Upload:
             try:
                 parts[number] = await self._part(number)
                 await self._source.check_unchanged()
-            except (KvorumError, OSError):
+            except KvorumError, OSError:
                 # Do not raise this error: it would claim that nothing was applied.
                 return False
         return True

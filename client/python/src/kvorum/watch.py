@@ -3,15 +3,13 @@
 Polls and scans only name the keys that may have changed. Their state comes from strict reads, one at a time for each key.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import dataclasses
 import heapq
 from collections import deque
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator
-from typing import TYPE_CHECKING, Any, Generic, Self, TypeVar
+from typing import TYPE_CHECKING, Any, Generic, Self
 
 import msgpack
 
@@ -57,8 +55,6 @@ _ABSENT = bytes(16)
 _PERMANENT = (
     errors.NoSuchBucket, errors.Forbidden, errors.Unauthenticated, errors.OldNode, errors.InvalidArgument, errors.TooLarge,
 )  # fmt: skip
-
-T = TypeVar("T")
 
 
 @dataclasses.dataclass(frozen=True)
@@ -474,7 +470,7 @@ class Feed:
             self._ready.append(key)
         self._progress.set()
 
-    async def _call(self, request: messages.Request, kind: type[T]) -> T:
+    async def _call[T](self, request: messages.Request, kind: type[T]) -> T:
         if self._home.is_closed:
             # A request would open the client's connections again.
             raise errors.ConnectError("this client is closed")

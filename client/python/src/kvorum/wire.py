@@ -20,8 +20,6 @@ a dataclass         an array of its fields
 A reader that finds fewer fields than it knows takes their defaults; one that finds more skips them.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import enum
 import struct
