@@ -1,7 +1,7 @@
 # An image of `kv`. From the root of the repository:
 #   docker build -f docs/deploy/Dockerfile -t kvorum .
 #   docker run -v "$PWD/cluster/n1:/var/lib/kvorum" --network host --stop-timeout 30 kvorum
-FROM rust:1-slim-bookworm AS build
+FROM rust:1.100-slim-bookworm AS build
 RUN apt-get update && apt-get install --yes --no-install-recommends make python3
 WORKDIR /src
 COPY . .

@@ -203,7 +203,7 @@ fn tls(authority: &Path, identity: Option<&Path>) -> Arc<rustls::ClientConfig> {
     let mut roots = rustls::RootCertStore::empty();
     let root = CertificateDer::from_pem_slice(&read(authority, "authority.pem")).expect("PEM");
     roots.add(root).expect("an authority");
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let provider = kvorum_client::crypto_provider();
     let tls = rustls::ClientConfig::builder_with_provider(provider)
         .with_protocol_versions(&[&rustls::version::TLS13])
         .expect("TLS 1.3")

@@ -566,7 +566,7 @@ fn beginning(value: &[u8]) -> String {
 
 /// A value as base64, and as text if it is UTF-8. Both are null for a large value.
 pub(super) fn value_json(value: &GetValue) -> Value {
-    let bytes = Some(&value.value).filter(|_| value.large.is_none());
+    let bytes = value.large.is_none().then_some(&value.value);
     let mut document = json!({
         "value": bytes.and_then(|bytes| std::str::from_utf8(bytes).ok()),
         "value_base64": bytes.map(|bytes| base64(bytes)),

@@ -218,7 +218,7 @@ async fn create_bucket(client: &Client, state: &RunState) -> Outcome<()> {
         Kind::Counter => MergeRule::Counter,
         Kind::Consensus => MergeRule::Consensus,
     };
-    let [r, w] = [r, w].map(|it| Some(it).filter(|_| rule != MergeRule::Consensus));
+    let [r, w] = [r, w].map(|it| (rule != MergeRule::Consensus).then_some(it));
     let settings = BucketSettings { rule, r, w, ..BucketSettings::default() };
     let settings = settings.with_n(n).map_err(|error| Failure::usage(error.to_string()))?;
     let mut attempts = 1;

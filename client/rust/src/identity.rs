@@ -72,13 +72,22 @@ fn certificates(pem: &[u8]) -> Result<Vec<CertificateDer<'static>>, pem::Error> 
 
 type Builder = rustls::ConfigBuilder<rustls::ClientConfig, WantsClientCert>;
 
+/// The cryptography that this library uses for TLS.
+#[expect(
+    deprecated,
+    reason = "ring has no post-quantum key exchange, but the alternative needs a far larger C build"
+)]
+pub fn crypto_provider() -> Arc<rustls::crypto::CryptoProvider> {
+    Arc::new(rustls::crypto::ring::default_provider())
+}
+
 /// TLS 1.3 with the cluster's CA as its only root, and its verifier.
 fn trusting(ca: &[u8]) -> Result<(Builder, Arc<WebPkiServerVerifier>), IdentityError> {
     let mut roots = rustls::RootCertStore::empty();
     for certificate in certificates(ca).map_err(IdentityError::Ca)? {
         roots.add(certificate)?;
     }
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let provider = crypto_provider();
     let verifier = WebPkiServerVerifier::builder_with_provider(roots.into(), Arc::clone(&provider));
     let verifier = verifier.build().map_err(|_| IdentityError::Ca(pem::Error::NoItemsFound))?;
     let builder = rustls::ClientConfig::builder_with_provider(provider)

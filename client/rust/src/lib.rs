@@ -64,7 +64,7 @@ pub use bucket_admin::{has_catalog, pinned_names};
 pub use client::{Client, Config, Place, Topology};
 pub use endpoint::{Endpoint, Transport};
 pub use error::{ConnectError, ErrorKind, OpenError, OperationError, PutError, TopologyError};
-pub use identity::{ALPN, Identity, IdentityError, RevocationListError};
+pub use identity::{ALPN, Identity, IdentityError, RevocationListError, crypto_provider};
 pub use kvorum_protocol::SessionToken;
 pub use large::{Reader, Source};
 

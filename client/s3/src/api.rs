@@ -17,16 +17,26 @@ mod write;
 use std::sync::Arc;
 
 use hyper::StatusCode;
-use s3s::{S3, S3Request, S3Response, S3Result, dto};
+use s3s::{S3, S3Error, S3Request, S3Response, S3Result, dto, xml};
 
 use crate::access::{Call, Need};
-use crate::error::{custom, failed_condition};
-use crate::http::Hooks;
+use crate::error::{custom, failed_condition, without_controls};
+use crate::http::{Hooks, Tracked};
+
+/// Writes an answer that has only a body, and returns an empty one for `s3s`. That would refuse the control characters that keys may have.
+fn send_document<T: xml::Serialize + Default>(tracked: &Tracked, output: &T) -> S3Result<T> {
+    let mut document = Vec::new();
+    let mut serializer = xml::Serializer::new(&mut document);
+    let written = serializer.decl().and_then(|()| output.serialize(&mut serializer));
+    written.map_err(S3Error::internal_error)?;
+    tracked.lock().document = Some(document);
+    Ok(T::default())
+}
 
 /// Lists the calls with their functions, and then the settings that no bucket has, each with S3's error for that or `None`.
 macro_rules! calls {
     (
-        $($module:ident::$call:ident($input:ident) -> $output:ident;)*
+        $($module:ident::$call:ident($input:ident) -> $output:ident $(=> $send:ident)?;)*
         ---
         $($getter:ident($asked:ident) -> $empty:ident = $code:expr;)*
     ) => {
@@ -37,10 +47,13 @@ macro_rules! calls {
                 let known = Arc::clone(&call.known);
                 let tracked = call.tracked.clone();
                 match $module::$call(call, input).await {
-                    Ok(output) => Ok(S3Response::new(output)),
+                    Ok(output) => {
+                        $(let output = $send(&tracked, &output)?;)?
+                        Ok(S3Response::new(output))
+                    }
                     Err(error) => {
                         tracked.lock().failed_condition = failed_condition(&error);
-                        Err(Box::pin(self.0.catalog.correct(&known, error)).await)
+                        Err(without_controls(Box::pin(self.0.catalog.correct(&known, error)).await))
                     }
                 }
             })*
@@ -65,7 +78,7 @@ calls! {
     bucket::create_bucket(CreateBucketInput) -> CreateBucketOutput;
     bucket::delete_bucket(DeleteBucketInput) -> DeleteBucketOutput;
     bucket::head_bucket(HeadBucketInput) -> HeadBucketOutput;
-    bucket::list_buckets(ListBucketsInput) -> ListBucketsOutput;
+    bucket::list_buckets(ListBucketsInput) -> ListBucketsOutput => send_document;
     bucket::get_bucket_location(GetBucketLocationInput) -> GetBucketLocationOutput;
     bucket::get_bucket_request_payment(GetBucketRequestPaymentInput) -> GetBucketRequestPaymentOutput;
     bucket::get_bucket_versioning(GetBucketVersioningInput) -> GetBucketVersioningOutput;
@@ -76,17 +89,17 @@ calls! {
     cors::put_bucket_cors(PutBucketCorsInput) -> PutBucketCorsOutput;
     cors::delete_bucket_cors(DeleteBucketCorsInput) -> DeleteBucketCorsOutput;
     delete::delete_object(DeleteObjectInput) -> DeleteObjectOutput;
-    delete::delete_objects(DeleteObjectsInput) -> DeleteObjectsOutput;
+    delete::delete_objects(DeleteObjectsInput) -> DeleteObjectsOutput => send_document;
     lifecycle::get_bucket_lifecycle_configuration(GetBucketLifecycleConfigurationInput) -> GetBucketLifecycleConfigurationOutput;
     lifecycle::put_bucket_lifecycle_configuration(PutBucketLifecycleConfigurationInput) -> PutBucketLifecycleConfigurationOutput;
     lifecycle::delete_bucket_lifecycle(DeleteBucketLifecycleInput) -> DeleteBucketLifecycleOutput;
-    list::list_objects(ListObjectsInput) -> ListObjectsOutput;
-    list::list_objects_v2(ListObjectsV2Input) -> ListObjectsV2Output;
-    list::list_object_versions(ListObjectVersionsInput) -> ListObjectVersionsOutput;
-    list::list_multipart_uploads(ListMultipartUploadsInput) -> ListMultipartUploadsOutput;
+    list::list_objects(ListObjectsInput) -> ListObjectsOutput => send_document;
+    list::list_objects_v2(ListObjectsV2Input) -> ListObjectsV2Output => send_document;
+    list::list_object_versions(ListObjectVersionsInput) -> ListObjectVersionsOutput => send_document;
+    list::list_multipart_uploads(ListMultipartUploadsInput) -> ListMultipartUploadsOutput => send_document;
     multipart::create_multipart_upload(CreateMultipartUploadInput) -> CreateMultipartUploadOutput;
     multipart::upload_part(UploadPartInput) -> UploadPartOutput;
-    multipart::list_parts(ListPartsInput) -> ListPartsOutput;
+    multipart::list_parts(ListPartsInput) -> ListPartsOutput => send_document;
     multipart::abort_multipart_upload(AbortMultipartUploadInput) -> AbortMultipartUploadOutput;
     complete::complete_multipart_upload(CompleteMultipartUploadInput) -> CompleteMultipartUploadOutput;
     read::get_object(GetObjectInput) -> GetObjectOutput;
@@ -95,7 +108,7 @@ calls! {
     tagging::get_bucket_tagging(GetBucketTaggingInput) -> GetBucketTaggingOutput;
     tagging::put_bucket_tagging(PutBucketTaggingInput) -> PutBucketTaggingOutput;
     tagging::delete_bucket_tagging(DeleteBucketTaggingInput) -> DeleteBucketTaggingOutput;
-    tagging::get_object_tagging(GetObjectTaggingInput) -> GetObjectTaggingOutput;
+    tagging::get_object_tagging(GetObjectTaggingInput) -> GetObjectTaggingOutput => send_document;
     tagging::put_object_tagging(PutObjectTaggingInput) -> PutObjectTaggingOutput;
     tagging::delete_object_tagging(DeleteObjectTaggingInput) -> DeleteObjectTaggingOutput;
     write::put_object(PutObjectInput) -> PutObjectOutput;

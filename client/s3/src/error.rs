@@ -11,6 +11,8 @@ use kvorum_protocol::{ErrorClass, RequestError};
 use rustls::pki_types::pem;
 use s3s::{S3Error, S3ErrorCode, s3_error};
 
+use crate::xml::replace_forbidden;
+
 /// Why a gateway did not start.
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
@@ -107,6 +109,14 @@ pub(crate) fn body_error(message: &str) -> S3Error {
         }
         _ => s3_error!(IncompleteBody, "The body is cut off or malformed."),
     }
+}
+
+/// `s3s` cannot write an error whose message repeats a control character of the request.
+pub(crate) fn without_controls(mut error: S3Error) -> S3Error {
+    if let Some(message) = error.message().map(replace_forbidden) {
+        error.set_message(message);
+    }
+    error
 }
 
 pub(crate) fn sha256_mismatch() -> S3Error {

@@ -1,7 +1,7 @@
 //! The way of one request through `s3s` and back, with the checks that `s3s` leaves to its users.
 //!
-//! `screen` checks headers and the query. `body` bounds a body's time, and `chunks` its memory. Then `signature` authenticates the request,
-//! `rewrite` puts it into a form that `s3s` reads correctly, and `s3s` routes it. POST forms carry their signature in the body, so `form`
+//! `screen` checks headers and the query. `body` bounds a body's time, and `chunks` its memory. Then `signature` or `signature_v2`
+//! authenticates the request, `rewrite` puts it into a form that `s3s` reads correctly, and `s3s` routes it. POST forms carry their signature in the body, so `form`
 //! prepares them for a single pass, after `form_data` has parsed them. `response` completes the answer, which also gets a line in the
 //! access log. `spelling` changes the case of its header names for some clients.
 
@@ -14,6 +14,7 @@ mod response;
 mod rewrite;
 mod screen;
 mod signature;
+mod signature_v2;
 mod spelling;
 
 use std::net::SocketAddr;
@@ -26,13 +27,16 @@ use hyper::http::Extensions;
 use hyper::{HeaderMap, Method, Request, Uri, Version};
 use s3s::access::{S3Access, S3AccessContext};
 use s3s::config::{S3Config, StaticConfigProvider};
+use s3s::dto::GetObjectInput;
 use s3s::host::{S3Host, VirtualHost};
 use s3s::service::{self, S3ServiceBuilder};
-use s3s::{Body, HttpRequest, HttpResponse, S3Error, S3Result, TrailingHeaders, s3_error};
+use s3s::{
+    Body, HttpRequest, HttpResponse, S3Error, S3Request, S3Result, TrailingHeaders, s3_error,
+};
 use tokio::time::{Instant, timeout};
 
 use crate::api::cors;
-use crate::error::require;
+use crate::error::{require, without_controls};
 use crate::memory::{Reservation, Sender};
 use crate::user_agent::UserAgent;
 use crate::{Gateway, catalog, limits};
@@ -62,6 +66,10 @@ pub(crate) struct Progress {
     headers: HeaderMap,
     /// The headers of an object that `s3s` cannot send. A cache must not see them on an error.
     pub(crate) object_headers: HeaderMap,
+    /// Those of them that the request's query replaces.
+    pub(crate) overrides: HeaderMap,
+    /// The response's XML, if `s3s` has written only a placeholder.
+    pub(crate) document: Option<Vec<u8>>,
     /// For each entry of a listing of versions, in order: whether it is a delete marker.
     pub(crate) listed_markers: Vec<bool>,
     /// The header whose condition has failed.
@@ -86,7 +94,7 @@ impl Tracked {
     }
 
     pub(crate) fn set_header(&self, name: &'static str, value: impl ToString) {
-        if let Ok(value) = value.to_string().try_into() {
+        if let Ok(value) = value.to_string().into_bytes().try_into() {
             self.lock().headers.insert(name, value);
         }
     }
@@ -132,7 +140,11 @@ impl S3Access for Hooks {
                     context.method(),
                     context.uri(),
                     &progress.request_headers,
-                )?;
+                )
+                .map_err(without_controls)?;
+            }
+            if matches!(call, "GetObject" | "HeadObject") {
+                progress.overrides = screen::overrides(context.uri())?;
             }
             (progress.length.map_or(limits::TRANSFER_BYTES, |it| it as usize), progress.sender())
         };
@@ -144,6 +156,17 @@ impl S3Access for Hooks {
         };
         let reserved = self.0.memory.reserve(sender, bytes).await?;
         tracked.lock().reserved.add(reserved);
+        Ok(())
+    }
+
+    /// Hides the [overrides](screen::overrides) from `s3s`.
+    async fn get_object(&self, request: &mut S3Request<GetObjectInput>) -> S3Result<()> {
+        let input = &mut request.input;
+        input.response_cache_control = None;
+        input.response_content_disposition = None;
+        input.response_content_encoding = None;
+        input.response_content_language = None;
+        input.response_content_type = None;
         Ok(())
     }
 }
@@ -192,6 +215,14 @@ impl Router {
             config.xml_max_body_size = 6 * limits::TRANSFER_BYTES;
             config.post_object_max_file_size = limits::BUFFERED_BYTES as u64;
             config.presigned_url_max_skew_time_secs = skew_s;
+            // For POST forms.
+            config.enable_sig_v2 = true;
+            // `body` and the calls limit sizes, and tell a missing length from an empty body.
+            config.custom_route_max_body_size = None;
+            config.put_object_max_size = None;
+            config.normalize_content_length = false;
+            // The parameter `x-id` must not select another call than the one that `screen` and `rewrite` have seen.
+            config.operation_id_routing = false;
             let mut builder = S3ServiceBuilder::new(hooks());
             builder.set_config(Arc::new(StaticConfigProvider::new(config.into())));
             builder.set_host(hooks());
@@ -309,8 +340,7 @@ impl Router {
         tracked: &Tracked,
     ) -> S3Result<HttpResponse> {
         let host = header(request.headers(), "host").unwrap_or_default();
-        let bucket_in_path = self.gateway.bucket_in(host).is_none().then_some(bucket);
-        if bucket_in_path.is_some() {
+        if self.gateway.bucket_in(host).is_none() {
             self.gateway.check_is_path_style(host, request.uri())?;
         }
         if request.method() == Method::OPTIONS {
@@ -338,7 +368,7 @@ impl Router {
             request.extensions_mut().insert(tracked.clone());
             return form::correct(pass(&self.forms, request).await?, tracked);
         }
-        let checked = signature::check(&self.signatures, request, bucket_in_path, tracked).await?;
+        let checked = signature::check(&self.gateway, &self.signatures, request, tracked).await?;
         let mut request = match checked {
             signature::Checked::Valid(request) => request,
             signature::Checked::Refused(response) => return Ok(response),

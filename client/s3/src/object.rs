@@ -240,10 +240,13 @@ pub(crate) fn described(headers: &HeaderMap) -> S3Result<About> {
     Ok(About::described(Some(text("content-type")?).filter(|it| !it.is_empty()), tags))
 }
 
-/// The content headers of an object, apart from its type.
+/// The content headers of an object, with its type.
 pub(crate) fn content_headers(about: &About) -> impl Iterator<Item = (&'static str, HeaderValue)> {
-    CONTENT_HEADERS.into_iter().filter_map(|name| {
+    let stored = CONTENT_HEADERS.into_iter().filter_map(|name| {
         let stored = about.tags().iter().find(|it| it.name.strip_prefix(':') == Some(name))?;
-        Some((name, stored.value.as_str().try_into().ok()?))
-    })
+        Some((name, stored.value.as_str()))
+    });
+    let content_type = about.description.as_ref().and_then(|it| it.content_type.as_deref());
+    let all = stored.chain([("content-type", content_type.unwrap_or("binary/octet-stream"))]);
+    all.filter_map(|(name, text)| Some((name, text.as_bytes().try_into().ok()?)))
 }

@@ -50,7 +50,7 @@ impl Tls {
         }
         let key = PrivateKeyDer::from_pem_slice(&key)
             .map_err(|it| StartError::Pem(key_file.clone(), it))?;
-        let provider = Arc::new(rustls::crypto::ring::default_provider());
+        let provider = kvorum_client::crypto_provider();
         if provider.key_provider.load_private_key(key.clone_key()).is_err() {
             return Err(unusable(
                 "the key must be RSA with 2,048 to 4,096 bits, ECDSA with the curve P-256 or P-384, or Ed25519",

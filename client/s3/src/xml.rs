@@ -116,6 +116,11 @@ pub(crate) fn is_forbidden(character: char) -> bool {
     stand_in(character).is_some()
 }
 
+/// For a text that an answer only repeats. Strict parsers refuse the forbidden characters even as references.
+pub(crate) fn replace_forbidden(text: &str) -> String {
+    text.replace(is_forbidden, "\u{fffd}")
+}
+
 /// The stand-in of a character that XML forbids.
 fn stand_in(character: char) -> Option<char> {
     let place = match character {

@@ -2,6 +2,7 @@
 
 import base64
 import contextlib
+import email.utils
 import hashlib
 import hmac
 import http.client
@@ -11,7 +12,7 @@ import select
 import signal
 import socket
 import zlib
-from urllib.parse import quote, urlsplit
+from urllib.parse import quote, urlencode, urlsplit
 
 import pytest
 import urllib3
@@ -497,3 +498,29 @@ def test_a_star_among_etags_does_not_let_a_put_overwrite(site, s3, bucket, at, s
     s3.put_object(**at, Body=b"old")
     assert raw(site, s3, "PUT", f"/{bucket}/key", "new", {"if-none-match": star}).status == 400
     assert s3.get_object(**at)["Body"].read() == b"old"
+
+
+def test_a_v2_signature_is_checked_with_each_kind_of_date(site, s3, bucket, at):
+    s3.put_object(**at, Body=b"secret")
+    path, now = f"/{bucket}/key", email.utils.formatdate().replace("-0000", "+0000")
+
+    def signature(*lines, secret=site.key["secret_key"]):
+        return base64.b64encode(
+            hmac.digest(secret.encode(), "\n".join(["GET", "", "", *lines]).encode(), "sha1")
+        ).decode()
+
+    def get(headers, signed):
+        authorization = {"authorization": f"AWS {site.key['access_key']}:{signed}"}
+        return end(begin(s3.meta.endpoint_url + path, headers | authorization, 0, "GET"))
+
+    assert get({"date": now}, signature(now, path)) == 200
+    assert get({"x-amz-date": now}, signature("", f"x-amz-date:{now}", path)) == 200
+    for wrong in "", signature(now, path, secret="other"), signature(now, f"{path}/"), signature(now, f"{path}2"):
+        assert get({"date": now}, wrong) == "SignatureDoesNotMatch"
+    for expires, signed, expected in (2**32, 2**32, 200), (1, 1, "AccessDenied"), (2**32, 1, "SignatureDoesNotMatch"):
+        query = {
+            "AWSAccessKeyId": site.key["access_key"],
+            "Expires": expires,
+            "Signature": signature(str(signed), path),
+        }
+        assert end(begin(f"{s3.meta.endpoint_url}{path}?{urlencode(query)}", {}, 0, "GET")) == expected

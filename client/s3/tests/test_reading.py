@@ -161,6 +161,35 @@ def test_the_source_of_a_copy_is_decoded_like_a_query(site, s3, bucket, at):
     assert raw(site, s3, "PUT", f"/{bucket}/key", "", {"x-amz-tagging": "a=%FF"}).status == 400
 
 
+def test_types_overrides_and_form_fields_may_have_any_text(site, s3, bucket):
+    typed = 'text/plain; name="Grüße"'
+    assert raw(site, s3, "PUT", f"/{bucket}/key", "x", {"content-type": typed}).status == 200
+    for method in "GET", "HEAD":
+        assert raw(site, s3, method, f"/{bucket}/key").headers["content-type"] == typed
+        query = "response-content-disposition=%C3%A4&response-content-type=a%2F%C3%B6"
+        got = raw(site, s3, method, f"/{bucket}/key?{query}").headers
+        assert (got["content-disposition"], got["content-type"]) == ("ä", "a/ö")
+    form = s3.generate_presigned_post(bucket, "ü/${filename}")
+    answer = urllib3.request("POST", form["url"], fields=form["fields"] | {"file": ("é${filename}", b"x")})
+    assert answer.status == 204
+    assert s3.get_object(Bucket=bucket, Key="ü/é${filename}")["Body"].read() == b"x"
+
+
+def test_a_control_character_fails_no_answer(site, s3, bucket):
+    s3.put_object(Bucket=bucket, Key="a\x01", Body=b"x")
+    upload = s3.create_multipart_upload(Bucket=bucket, Key="a\x01")["UploadId"]
+    for query in "prefix=a%01", "list-type=2", "versions", "uploads":
+        assert "<Key>a&#x1;</Key>" in raw(site, s3, "GET", f"/{bucket}?{query}").text
+    at = {"Bucket": bucket, "Key": "a\x01", "UploadId": upload}
+    part = {"PartNumber": 1, "ETag": s3.upload_part(**at, PartNumber=1, Body=b"y")["ETag"]}
+    assert len(s3.list_parts(**at)["Parts"]) == 1
+    s3.complete_multipart_upload(**at, MultipartUpload={"Parts": [part]})
+    assert raw(site, s3, "GET", "/?prefix=%01").status == 200
+    for path in "/a%01?uploadId=%01", "/b%01", "/a%01?versionId=%01":
+        assert raw(site, s3, "GET", f"/{bucket}{path}").status < 500
+    assert raw(site, s3, "PUT", f"/{bucket}/key?x-amz-%01=1", "x").status == 400
+
+
 def test_content_headers_are_text_and_odd_conditions_are_ignored(site, s3, bucket):
     stored = {"expires": "0", "cache-control": "max-age=9", "content-disposition": 'inline; filename="Grüße.pdf"'}
     path = f"/{bucket}/key"

@@ -126,6 +126,10 @@ fn accept(
 }
 
 /// The crypto provider. Each configuration receives it explicitly, because a library should not install a process-wide default.
+#[expect(
+    deprecated,
+    reason = "ring has no post-quantum key exchange, but the alternative needs a far larger C build"
+)]
 fn provider() -> Arc<CryptoProvider> {
     Arc::new(rustls::crypto::ring::default_provider())
 }

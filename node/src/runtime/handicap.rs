@@ -64,7 +64,7 @@ fn room() -> Option<u64> {
 /// Updates the free space of a simulated full disk. Returns false if `change` returns `None`.
 fn change_room(change: impl Fn(u64) -> Option<u64>) -> bool {
     let changed = |room| if room == UNLIMITED { Some(room) } else { change(room) };
-    ROOM_BYTES.fetch_update(Relaxed, Relaxed, changed).is_ok()
+    ROOM_BYTES.try_update(Relaxed, Relaxed, changed).is_ok()
 }
 
 fn slowly<T>(sync: impl FnOnce() -> T) -> T {

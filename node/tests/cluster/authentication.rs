@@ -145,6 +145,7 @@ fn without_certificate_and_token_or_without_tls_nobody_is_let_in() {
     let mut roots = rustls::RootCertStore::empty();
     let pem = authority.certificate_pem().as_bytes();
     roots.add(rustls::pki_types::pem::PemObject::from_pem_slice(pem).unwrap()).unwrap();
+    #[expect(deprecated, reason = "the nodes use this provider")]
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let mut anonymous = rustls::ClientConfig::builder_with_provider(provider)
         .with_protocol_versions(&[&rustls::version::TLS13])

@@ -651,8 +651,8 @@ fn a_full_disk_leaves_its_share_to_the_others() {
         !nodes.place(0, 1).unwrap().holders.contains(&node_id(2)),
         "it is left out for a while"
     );
-    for node in 0..6 {
-        nodes.nodes[node].files.set_capacity(Some(100));
+    for node in &mut nodes.nodes[..6] {
+        node.files.set_capacity(Some(100));
     }
     assert_eq!(nodes.store(1, &bytes), Err(RequestError::DiskFull));
 }
@@ -688,9 +688,9 @@ fn a_new_sole_member_uses_subdirectories_without_a_catalog() {
 fn what_is_gone_was_replaced_or_else_is_lost() {
     let mut nodes = Nodes::new(6);
     let part = nodes.store(0, &value(PIECE)).unwrap();
-    for node in 0..6 {
-        let names = open_fragments(&*nodes.nodes[node].files).unwrap();
-        nodes.nodes[node].worker.run(FragmentJob::Remove { names });
+    for node in &mut nodes.nodes[..6] {
+        let names = open_fragments(&*node.files).unwrap();
+        node.worker.run(FragmentJob::Remove { names });
     }
     let unheard = nodes.range(1, &part, 0, 10);
     assert!(matches!(unheard, Err(RequestError::Unavailable { .. })), "its end is on a fallback");

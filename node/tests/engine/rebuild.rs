@@ -188,8 +188,8 @@ fn two_nodes_that_lost_their_disks_fill_each_other() {
     cluster.restart(0);
     cluster.restart(1);
     pass(&mut cluster, 5_000);
-    for node in 0..3 {
-        assert!(!cluster.nodes[node].disk.stats().rebuilding, "{node}");
+    for (number, node) in cluster.nodes[..3].iter().enumerate() {
+        assert!(!node.disk.stats().rebuilding, "{number}");
     }
     assert!(keys.iter().all(|key| cluster.holdings(key).iter().all(Option::is_some)));
 }

@@ -21,7 +21,7 @@ use crate::limits;
 use crate::version::{Actor, Dot, OperationId};
 
 /// The dots of an element's surviving adds, sorted; never empty.
-type Dots = SmallVec<[Dot; 1]>;
+type Dots = SmallVec<Dot, 1>;
 
 /// A set of byte strings in which an add wins over a concurrent remove.
 #[derive(Clone, PartialEq, Eq, Default, Debug)]

@@ -121,7 +121,7 @@ impl FromStr for OperationId {
 }
 
 /// Entries of a clock, ascending by actor. Most keys were written through one or two coordinators; their clocks allocate no memory.
-pub(super) type Entries = SmallVec<[(Actor, u64); 2]>;
+pub(super) type Entries = SmallVec<(Actor, u64), 2>;
 
 /// A version vector: for each actor, the counter up to which all of its events are known. Entries ascend by actor, and their
 /// counters are at least one.
@@ -132,7 +132,7 @@ pub struct Clock {
 
 impl Clock {
     /// The empty clock.
-    pub const EMPTY: Clock = Clock { entries: SmallVec::new_const() };
+    pub const EMPTY: Clock = Clock { entries: SmallVec::new() };
 
     /// Builds a clock, keeping the highest counter per actor and ignoring zeros.
     pub fn of(entries: impl IntoIterator<Item = (Actor, u64)>) -> Clock {
@@ -205,8 +205,8 @@ impl Clock {
                 }
             }
         }
-        merged.extend_from_slice(left);
-        merged.extend_from_slice(right);
+        merged.extend(left);
+        merged.extend(right);
         Clock { entries: merged }
     }
 

@@ -457,7 +457,7 @@ impl Content {
 type Entry<T> = (Dot, T);
 
 /// The entries that a write replaces: nearly always one or none.
-type Replaced<'a, T> = SmallVec<[&'a Entry<T>; 1]>;
+type Replaced<'a, T> = SmallVec<&'a Entry<T>, 1>;
 
 /// Splits the entries into those that the clock covers and the rest.
 fn split<'a, T: Clone>(

@@ -133,7 +133,7 @@ pub enum Found {
 }
 
 /// The live versions of a set. Nearly every key has one, which is stored without an allocation.
-pub(super) type Versions = SmallVec<[(Dot, Version); 1]>;
+pub(super) type Versions = SmallVec<(Dot, Version), 1>;
 
 /// A dotted version vector set: one clock, the live versions and the unreplaced deletes.
 ///

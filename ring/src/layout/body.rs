@@ -122,7 +122,7 @@ fn decode_table(
         return Err(LayoutError::TableLength(class.id()));
     }
     let cells: Vec<u16> =
-        body.cells.chunks_exact(2).map(|pair| u16::from_be_bytes([pair[0], pair[1]])).collect();
+        body.cells.as_chunks().0.iter().map(|pair| u16::from_be_bytes(*pair)).collect();
     let table = Table { class, owners, width, cells };
     for partition in partitions.partitions() {
         let row = table.row(partition);

@@ -157,7 +157,7 @@ mod tests {
         };
         let check = |calls: &[Call], revisions: &[u64]| {
             let list = VersionList { began: 90, ended: 91, revisions: revisions.to_vec() };
-            check_versions(&list, calls, &[10..=50]).is_ok()
+            check_versions(&list, calls, &[10..=50, 70..=80]).is_ok()
         };
         let (before, during, after) = (put(1, 5), put(2, 20), put(3, 60));
         assert!(check(&[before, during], &[2, 1]) && !check(&[before, during], &[2]));

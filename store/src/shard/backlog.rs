@@ -39,7 +39,7 @@ const GROUP_SIZE: u64 = 32;
 #[derive(Clone, Debug, Default)]
 struct Regions(BTreeMap<u64, Box<[Keys; GROUP_SIZE as usize]>>);
 
-type Keys = SmallVec<[Slot; 4]>;
+type Keys = SmallVec<Slot, 4>;
 
 impl Regions {
     fn get(&self, Region(number): Region) -> &[Slot] {

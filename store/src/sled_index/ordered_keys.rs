@@ -26,10 +26,10 @@ const RECORDS_OF_KEY: usize = 40;
 const BUILT_PAGE_BYTES: usize = ORDERED_PAGE_BYTES * 3 / 4;
 
 /// A key of the second order, while that is built.
-pub(super) type OrderedKey = SmallVec<[u8; 56]>;
+pub(super) type OrderedKey = SmallVec<u8, 56>;
 
 /// A page's lowest possible key. Most fit inline, so a search follows no pointer out of the tree.
-type PageBound = SmallVec<[u8; 32]>;
+type PageBound = SmallVec<u8, 32>;
 
 #[derive(Debug, Default)]
 struct CountedPage {
@@ -104,7 +104,7 @@ impl OrderedKeys {
         let (mut previous, mut value) = (OrderedKey::new(), Vec::new());
         let mut records = records.peekable();
         while let Some((key, first)) = records.next() {
-            let mut of_key = SmallVec::<[Listed; 2]>::from_elem(first, 1);
+            let mut of_key = SmallVec::<Listed, 2>::from([first]);
             while let Some((_, other)) = records.next_if(|(next, _)| *next == key) {
                 of_key.push(other);
             }
@@ -145,7 +145,7 @@ impl OrderedKeys {
         let capacity = counted.page.capacity();
         counted.page.update(key, scratch, |old, new| {
             let others = records_in(old).filter(|it| it.partition != partition);
-            let mut records = SmallVec::<[Listed; 2]>::from_iter(others.chain(listed));
+            let mut records = SmallVec::<Listed, 2>::from_iter(others.chain(listed));
             records.sort_unstable();
             write_records(records, new);
             counted.counts.change(old, -1);

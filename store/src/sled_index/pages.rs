@@ -14,7 +14,7 @@ use super::page::{Page, Scratch};
 use crate::limits::PAGE_BYTES;
 
 /// Most bounds fit inline, so a search follows no pointer out of their group.
-pub(super) type Bound = SmallVec<[u8; 40]>;
+pub(super) type Bound = SmallVec<u8, 40>;
 
 /// Approximate overhead per page: its slot in a group, and allocator metadata.
 const PAGE_OVERHEAD_BYTES: usize = 160;

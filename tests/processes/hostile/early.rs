@@ -55,7 +55,7 @@ impl Impostor {
         let issued = authority.issue_node(node, now).expect("a certificate");
         let chain = CertificateDer::from_pem_slice(issued.certificate_pem.as_bytes());
         let key = PrivateKeyDer::from_pem_slice(issued.key_pem.as_bytes()).expect("PEM");
-        let provider = Arc::new(rustls::crypto::ring::default_provider());
+        let provider = kvorum_client::crypto_provider();
         let mut server = rustls::ServerConfig::builder_with_provider(provider)
             .with_protocol_versions(&[&rustls::version::TLS13])
             .expect("TLS 1.3")

@@ -106,7 +106,7 @@ pub(super) fn tls(
         let authority = CertificateDer::from_pem_slice(authority).expect("PEM");
         roots.add(authority).expect("an authority");
     }
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let provider = kvorum_client::crypto_provider();
     let tls = rustls::ClientConfig::builder_with_provider(provider)
         .with_protocol_versions(&[&rustls::version::TLS13])
         .expect("TLS 1.3")

@@ -200,7 +200,7 @@ fn is_virtual_host(endpoint: &str, bucket: &str) -> bool {
 
 async fn open_at(endpoint: &str, name: &str, (bucket, path): (&str, &str)) -> Outcome<Repository> {
     // This fails only if a provider is installed already.
-    let _ = rustls::crypto::ring::default_provider().install_default();
+    let _ = Arc::unwrap_or_clone(kvorum_client::crypto_provider()).install_default();
     let forbids_http = variable("AWS_ALLOW_HTTP").is_some_and(|it| {
         !["1", "true", "on", "yes", "y"].contains(&&*it.trim().to_ascii_lowercase())
     });
@@ -346,7 +346,7 @@ pub(super) fn credentials_advice() -> String {
 fn check_proxies(endpoint: &str) -> Outcome<()> {
     let Ok(store) = endpoint.parse::<hyper::Uri>() else { return Ok(()) };
     let is_used = |proxy: &str, excluded: &str| {
-        Matcher::builder().all(proxy).no(excluded).build().intercept(&store).is_some()
+        Matcher::builder().all(proxy).no(excluded).build_lossy().intercept(&store).is_some()
     };
     let mistyped = |name: &str| {
         // The value may contain a password.

@@ -86,7 +86,7 @@ impl Authority {
     }
 
     fn server_showing(&self, certificate: &str, key: &str) -> rustls::ServerConfig {
-        let provider = Arc::new(rustls::crypto::ring::default_provider());
+        let provider = kvorum_client::crypto_provider();
         let mut roots = rustls::RootCertStore::empty();
         roots
             .add(CertificateDer::from_pem_slice(self.0.pem().as_bytes()).expect("PEM"))

@@ -245,7 +245,7 @@ impl Node {
 
     fn is_mute(&self) -> bool {
         let less = |left: usize| left.checked_sub(1);
-        self.mute.fetch_update(Ordering::Relaxed, Ordering::Relaxed, less).is_ok()
+        self.mute.try_update(Ordering::Relaxed, Ordering::Relaxed, less).is_ok()
     }
 
     /// Accepts connections until [`Node::stop`].

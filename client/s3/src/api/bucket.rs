@@ -65,7 +65,7 @@ pub(super) async fn create_bucket(
             "The bucket exists, and was not changed. PutBucketAcl and PutBucketTagging change its ACL and tags."
         );
     }
-    Ok(dto::CreateBucketOutput { location: Some(format!("/{name}")) })
+    Ok(dto::CreateBucketOutput { location: Some(format!("/{name}")), bucket_arn: None })
 }
 
 fn creation_key(name: &str) -> String {
@@ -238,6 +238,7 @@ pub(super) async fn list_buckets(
     let mut buckets = Vec::new();
     for (name, bucket) in wanted.by_ref().take(most as usize) {
         buckets.push(dto::Bucket {
+            bucket_arn: None,
             bucket_region: shows_region.then(|| region.clone()),
             creation_date: Some(object::timestamp(bucket.created_ms())),
             name: Some(name.clone()),

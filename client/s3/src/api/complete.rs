@@ -69,7 +69,7 @@ pub(super) async fn complete_multipart_upload(
             location,
             version_id,
             bucket: Some(input.bucket),
-            key: Some(input.key),
+            key: Some(crate::xml::replace_forbidden(&input.key)),
             ..Default::default()
         }
     ))

@@ -326,7 +326,7 @@ pub(super) async fn create_multipart_upload(
         bucket: Some(input.bucket),
         checksum_algorithm: input.checksum_algorithm,
         checksum_type: kind.map(ChecksumType::from_static),
-        key: Some(input.key),
+        key: Some(crate::xml::replace_forbidden(&input.key)),
         upload_id: Some(upload.id),
         ..Default::default()
     })

@@ -6,7 +6,7 @@ use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
 use futures_util::stream;
-use hyper::header::HeaderName;
+use hyper::header::{CONTENT_TYPE, HeaderName};
 use kvorum_client::bucket::GetRequest;
 use kvorum_client::{OperationError, Reader};
 use kvorum_protocol::message::{GetDone, GetValue, KeyVersion};
@@ -304,19 +304,20 @@ fn user_metadata(value: &GetValue) -> dto::Metadata {
     tags.map(|it| (it.name.clone(), it.value.clone())).collect()
 }
 
-/// Replaces the object's headers that a signed request overrides. `s3s` does not do that in a 304, from which a cache takes them over.
-fn override_headers(call: &Call, overrides: &[(&'static str, &Option<String>)], has_expiry: bool) {
+/// Replaces the object's headers that a signed request overrides, also in a 304, from which a cache takes them over.
+fn override_headers(call: &Call, has_expiry: bool) {
     if call.token.is_none() {
         return;
     }
-    let headers = &mut call.tracked.lock().object_headers;
-    for (name, value) in overrides {
-        if let Some(Ok(value)) = value.as_deref().map(str::parse) {
-            headers.insert(*name, value);
+    let progress = &mut *call.tracked.lock();
+    let has_type = progress.object_headers.contains_key(CONTENT_TYPE);
+    for (name, value) in &progress.overrides {
+        if name != CONTENT_TYPE || has_type {
+            progress.object_headers.insert(name, value.clone());
         }
     }
     if has_expiry {
-        headers.remove("expires");
+        progress.object_headers.remove("expires");
     }
 }
 
@@ -326,24 +327,16 @@ macro_rules! describe {
         let value = &$version.value;
         let size = $version.value.size();
         let selected = select(&$call, value, $input.range, $input.part_number);
-        let overrides = [
-            ("cache-control", &$input.response_cache_control),
-            ("content-disposition", &$input.response_content_disposition),
-            ("content-encoding", &$input.response_content_encoding),
-            ("content-language", &$input.response_content_language),
-        ];
-        override_headers(&$call, &overrides, $input.response_expires.is_some());
+        override_headers(&$call, $input.response_expires.is_some());
         let Selection { range, checksum, parts_count } = selected?;
         let partial = range.clone().filter(|it| !it.is_empty());
         let range = range.unwrap_or(0..size);
-        let content_type = value.about.description.as_ref().and_then(|it| it.content_type.clone());
         let expiration = lifecycle::expiration(&$call, &$bucket, &$input.key, value).await;
         let output = dto::$output {
             accept_ranges: Some("bytes".into()),
             checksum_type: checksum.as_ref().and(object::checksum(value)).map(|it| it.kind()),
             content_length: Some((range.end - range.start) as i64),
             content_range: partial.map(|it| format!("bytes {}-{}/{size}", it.start, it.end - 1)),
-            content_type: content_type.or_else(|| Some("binary/octet-stream".into())),
             expiration: expiration.filter(|_| $input.version_id.is_none()),
             metadata: Some(user_metadata(value)),
             parts_count,
@@ -359,12 +352,7 @@ pub(super) async fn get_object(
     input: dto::GetObjectInput,
 ) -> S3Result<dto::GetObjectOutput> {
     // Otherwise a link could have a browser run any public object as a page, or a cache keep it.
-    let overrides = input.response_content_type.is_some()
-        || input.response_content_disposition.is_some()
-        || input.response_content_encoding.is_some()
-        || input.response_content_language.is_some()
-        || input.response_cache_control.is_some()
-        || input.response_expires.is_some();
+    let overrides = !call.tracked.lock().overrides.is_empty() || input.response_expires.is_some();
     require!(
         !overrides || call.token.is_some(),
         InvalidRequest,
@@ -440,10 +428,9 @@ pub(super) async fn head_object(
     let (bucket, version) =
         readable(&call, (&input.bucket, &input.key, input.version_id.as_deref()), false).await?;
     let (mut output, _) = describe!(HeadObjectOutput, call, input, bucket, version);
-    // `s3s` applies these two overrides only to a get.
+    // `s3s` applies this override only to a get.
     if call.token.is_some() {
-        output.content_type = input.response_content_type.or(output.content_type);
-        output.expires = input.response_expires;
+        output.expires = input.response_expires.as_ref().map(object::http_date);
     }
     Ok(output)
 }

@@ -104,10 +104,10 @@ pub(super) async fn get_object_tagging(
     let bucket =
         call.bucket(&input.bucket, Need::to_read(&input.key, input.version_id.as_deref())).await?;
     let version = read::stat(&call, &bucket, &input.key, input.version_id.as_deref()).await?;
-    Ok(dto::GetObjectTaggingOutput {
-        tag_set: of(&version.value.about),
-        version_id: read::shown_id(&bucket, &version),
-    })
+    if let Some(id) = read::shown_id(&bucket, &version) {
+        call.tracked.set_header("x-amz-version-id", id);
+    }
+    Ok(dto::GetObjectTaggingOutput { tag_set: of(&version.value.about), version_id: None })
 }
 
 pub(super) async fn put_object_tagging(

@@ -1,4 +1,4 @@
-//! POST forms. `s3s` checks their policy, but drops the fields `acl` and `tagging`, and does not replace `${filename}`.
+//! POST forms. `s3s` checks their policy, but drops the fields `acl` and `tagging`, and replaces `${filename}` only in the key.
 //!
 //! So the form is parsed here, and written again with a new boundary. Both parsers then see exactly the same fields.
 
@@ -9,7 +9,7 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use bytes::Bytes;
 use futures_util::{StreamExt, stream};
-use hyper::header::{CONTENT_TYPE, HeaderName, HeaderValue};
+use hyper::header::{CONTENT_LENGTH, CONTENT_TYPE, HeaderName, HeaderValue};
 use hyper::{HeaderMap, Method};
 use s3s::dto::StreamingBlob;
 use s3s::post_policy::{PostPolicy, PostPolicyCondition};
@@ -62,8 +62,11 @@ pub(super) async fn normalise(
         let value = header(&fields, name.as_str()).unwrap_or_default();
         head += &format!("{start}\"{name}\"\r\n\r\n{value}\r\n");
     }
-    head += &format!("{start}\"file\"; filename=\"file\"\r\n\r\n");
+    // With this name, `s3s` changes no key that still has the variable, because the file's own name has it.
+    head += &format!("{start}\"file\"; filename=\"${{filename}}\"\r\n\r\n");
     let pieces = [head.into(), file, format!("\r\n--{boundary}--\r\n").into()];
+    let length: usize = pieces.iter().map(Bytes::len).sum();
+    request.headers_mut().insert(CONTENT_LENGTH, length.into());
     *request.body_mut() =
         StreamingBlob::wrap(stream::iter(pieces.map(Ok::<Bytes, Infallible>))).into();
     let content_type = format!("multipart/form-data; boundary={boundary}");
@@ -132,7 +135,7 @@ fn as_headers(fields: Vec<(HeaderName, &str)>, filename: Option<&str>) -> S3Resu
             );
             value.replace("${filename}", filename.unwrap_or_default())
         };
-        let value = HeaderValue::try_from(value).map_err(|_| {
+        let value = HeaderValue::try_from(value.into_bytes()).map_err(|_| {
             s3_error!(
                 MalformedPOSTRequest,
                 "The field {name} has a line break or another control character."
@@ -216,7 +219,8 @@ pub(super) fn correct(mut response: HttpResponse, tracked: &Tracked) -> S3Result
         response.headers_mut().insert("location", location);
     }
     if response.status().is_success()
-        && let Some(Ok(url)) = tracked.lock().url.as_ref().map(HeaderValue::try_from)
+        && let Some(Ok(url)) =
+            tracked.lock().url.as_ref().map(|url| HeaderValue::from_bytes(url.as_bytes()))
     {
         response.headers_mut().insert("location", url);
     }

@@ -112,7 +112,8 @@ fn head_of(part: &[u8]) -> S3Result<Head> {
                 "Send the parts of a form without a Content-Transfer-Encoding."
             );
         } else {
-            let value = HeaderValue::try_from(value.trim()).map_err(|_| malformed_head())?;
+            let value =
+                HeaderValue::from_bytes(value.trim().as_bytes()).map_err(|_| malformed_head())?;
             headers.try_append(name, value).map_err(|_| malformed_head())?;
         }
     }

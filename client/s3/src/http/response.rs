@@ -13,6 +13,7 @@ use tokio::time::{Interval, MissedTickBehavior, interval};
 
 use super::order::in_amazons_order;
 use super::{Arrival, Progress};
+use crate::error::without_controls;
 use crate::memory::{attach, too_busy};
 use crate::user_agent::UserAgent;
 use crate::xml::is_forbidden;
@@ -29,8 +30,12 @@ pub(super) fn complete(
     progress: &mut Progress,
     arrival: &Arrival,
 ) -> (HttpResponse, Option<String>) {
-    let of_error = |error: S3Error| error.to_http_response().expect("an error is XML");
+    let of_error =
+        |error: S3Error| without_controls(error).to_http_response().expect("an error is XML");
     let mut response = result.unwrap_or_else(of_error);
+    if let Some(document) = progress.document.take().filter(|_| response.status().is_success()) {
+        *response.body_mut() = document.into();
+    }
     let is_object = progress.call.as_deref() == Some("GetObject") && response.status().is_success();
     let mut code = None;
     if !is_object {

@@ -334,7 +334,8 @@ fn add_query_headers(query: &Query<'_>, headers: &mut HeaderMap) -> S3Result<()>
         {
             continue;
         }
-        let parsed = HeaderName::try_from(&**name).ok().zip(HeaderValue::try_from(&**value).ok());
+        let parsed =
+            HeaderName::try_from(&**name).ok().zip(HeaderValue::from_bytes(value.as_bytes()).ok());
         let (name, value) = parsed.ok_or_else(|| {
             s3_error!(InvalidArgument, "The query parameter {name} is not a valid header.")
         })?;
@@ -345,6 +346,21 @@ fn add_query_headers(query: &Query<'_>, headers: &mut HeaderMap) -> S3Result<()>
         );
     }
     Ok(())
+}
+
+/// The headers of the response that a get or head sets in its query, apart from `Expires`. `s3s` accepts only ASCII there.
+pub(super) fn overrides(uri: &Uri) -> S3Result<HeaderMap> {
+    let mut headers = HeaderMap::new();
+    for (parameter, value) in query(uri)? {
+        let Some(name) = parameter.strip_prefix("response-") else { continue };
+        let mut names = object::CONTENT_HEADERS.into_iter().chain(["content-type"]);
+        if let Some(name) = names.find(|it| *it == name && name != "expires")
+            && let Ok(value) = HeaderValue::from_bytes(value.as_bytes())
+        {
+            headers.insert(name, value);
+        }
+    }
+    Ok(headers)
 }
 
 /// The checks once the call is known.
@@ -361,7 +377,7 @@ pub(super) fn check_call(
             return Err(unknown_parameter(call, name));
         }
         require!(
-            !name.starts_with("response-") || HeaderValue::try_from(&**value).is_ok(),
+            !name.starts_with("response-") || HeaderValue::from_bytes(value.as_bytes()).is_ok(),
             InvalidArgument,
             "The query parameter {name} is not a valid header."
         );

@@ -1,16 +1,18 @@
-//! Has `s3s` check a request's signature, and takes the request back before `s3s` parses the rest.
+//! Has `s3s` check a request's V4 signature, and takes the request back before `s3s` parses the rest.
 //!
 //! A request can be corrected only after this check, and `s3s` has no hook for that. But it passes the requests of a custom route on
 //! unparsed. So one service has a route that matches everything, and the request then goes to another service without its signature.
 
 use std::sync::{Arc, Mutex};
 
+use hyper::header::HeaderName;
 use hyper::http::Extensions;
 use hyper::{HeaderMap, Method, Request, Uri};
 use s3s::route::S3Route;
 use s3s::{Body, HttpRequest, HttpResponse, S3Request, S3Response, S3Result, s3_error, service};
 
-use super::{Tracked, header, pass, screen};
+use super::{Tracked, header, pass, screen, signature_v2};
+use crate::Gateway;
 use crate::catalog::lock;
 
 /// The query parameters by which `s3s` recognises a presigned URL.
@@ -42,9 +44,9 @@ pub(super) enum Checked {
 }
 
 pub(super) async fn check(
+    gateway: &Arc<Gateway>,
     service: &service::S3Service,
     mut request: HttpRequest,
-    bucket_in_path: Option<&str>,
     tracked: &Tracked,
 ) -> S3Result<Checked> {
     let uri = request.uri().clone();
@@ -54,32 +56,49 @@ pub(super) async fn check(
     if authorization.is_none() && !is_presigned {
         return Ok(Checked::Valid(request));
     }
-    let is_v2 =
-        query.contains_key("Signature") || authorization.is_some_and(|it| it.starts_with("AWS "));
-    if is_v2 {
-        screen::check_v2_query(&query)?;
+    if query.contains_key("Signature") || authorization.is_some_and(|it| it.starts_with("AWS ")) {
+        let (head, body) = request.into_parts();
+        let access_key = signature_v2::check(gateway, &head, &query).await?;
+        tracked.lock().access_key = Some(access_key);
+        request = Request::from_parts(head, body);
+    } else {
+        let of_query = take_headers_of_query(request.headers_mut(), &query);
+        let signed = match attempt(service, request).await? {
+            Ok(signed) => signed,
+            Err(response) => return Ok(Checked::Refused(response)),
+        };
+        let mut progress = tracked.lock();
+        progress.access_key = signed.credentials.map(|it| it.access_key);
+        progress.trailers = signed.trailing_headers;
+        request = Request::new(signed.input);
+        *request.method_mut() = signed.method;
+        *request.headers_mut() = signed.headers;
+        request.headers_mut().extend(of_query);
     }
-    // A V2 signature does not cover the body, which is kept for a second attempt.
-    let kept_body = is_v2.then(|| std::mem::take(request.body_mut()));
-    let again = bucket_in_path.filter(|_| is_v2).and_then(|bucket| with_slash(&request, bucket));
-    let mut checked = attempt(service, request).await?;
-    if let (Err(_), Some(again)) = (&checked, again) {
-        checked = attempt(service, again).await?;
-    }
-    let signed = match checked {
-        Ok(signed) => signed,
-        Err(response) => return Ok(Checked::Refused(response)),
-    };
-    let mut progress = tracked.lock();
-    progress.access_key = signed.credentials.map(|it| it.access_key);
-    progress.trailers = signed.trailing_headers;
-
-    let mut request = Request::new(kept_body.unwrap_or(signed.input));
-    *request.method_mut() = signed.method;
-    *request.headers_mut() = signed.headers;
     request.headers_mut().remove("authorization");
     *request.uri_mut() = if is_presigned { without_signature(&uri, &query)? } else { uri.clone() };
     Ok(Checked::Valid(request))
+}
+
+/// Removes the headers that `screen` has copied from a presigned query. The signature covers them there, but `s3s` would refuse them as
+/// unsigned.
+fn take_headers_of_query(headers: &mut HeaderMap, query: &screen::Query<'_>) -> HeaderMap {
+    let mut taken = HeaderMap::new();
+    let Some(signed) =
+        query.get("X-Amz-SignedHeaders").filter(|_| !headers.contains_key("authorization"))
+    else {
+        return taken;
+    };
+    for name in query.keys().filter_map(|name| HeaderName::try_from(&**name).ok()) {
+        if name.as_str().starts_with("x-amz-")
+            && name != "x-amz-content-sha256"
+            && signed.split(';').all(|it| it != name)
+            && let Some(value) = headers.remove(&name)
+        {
+            taken.insert(name, value);
+        }
+    }
+    taken
 }
 
 /// Returns the request, or the response with which `s3s` refuses it.
@@ -92,18 +111,6 @@ async fn attempt(
     let response = pass(service, request).await?;
     let signed = lock(&slot.0).take();
     Ok(signed.ok_or(response))
-}
-
-/// The request with a slash after its bucket. With V2, boto3 signs that slash, but does not send it.
-fn with_slash(request: &HttpRequest, bucket: &str) -> Option<HttpRequest> {
-    if request.uri().path().strip_prefix('/')? != bucket {
-        return None;
-    }
-    let uri = format!("/{bucket}/?{}", request.uri().query().unwrap_or_default());
-    let mut again =
-        Request::builder().method(request.method()).uri(uri).body(Body::empty()).ok()?;
-    *again.headers_mut() = request.headers().clone();
-    Some(again)
 }
 
 fn without_signature(uri: &Uri, query: &screen::Query<'_>) -> S3Result<Uri> {

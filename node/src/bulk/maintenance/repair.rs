@@ -187,7 +187,7 @@ impl RepairValues {
         let mut number = self.earlier_requests;
         for (value, report) in values {
             if report.lacking > 0 {
-                turn.doubt(self.name(value), Some(&self.key).filter(|_| report.unreadable > 0));
+                turn.doubt(self.name(value), (report.unreadable > 0).then_some(&self.key));
             }
             // Replies are not awaited: a node that misses this does the work in its next round.
             for node in &self.asked {

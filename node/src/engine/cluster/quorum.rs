@@ -16,7 +16,7 @@ use smallvec::SmallVec;
 use crate::engine::planted::Planted;
 
 /// A list of nodes, usually a key's owners. Up to three need no allocation.
-pub(crate) type Owners = SmallVec<[NodeId; 3]>;
+pub(crate) type Owners = SmallVec<NodeId, 3>;
 
 /// The replica sets of a partition, one for each active layout, in preference order.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -51,7 +51,7 @@ enum OwnerState {
 /// One replica set with the state of each owner, in preference order.
 #[derive(Clone, Debug)]
 struct OwnerSet {
-    owners: SmallVec<[(NodeId, OwnerState); 3]>,
+    owners: SmallVec<(NodeId, OwnerState), 3>,
 }
 
 impl OwnerSet {
@@ -73,7 +73,7 @@ impl OwnerSet {
 #[derive(Clone, Debug)]
 pub(crate) struct Quorum {
     needed: usize,
-    sets: SmallVec<[OwnerSet; 1]>,
+    sets: SmallVec<OwnerSet, 1>,
     pub(crate) planted: Option<Planted>,
 }
 
@@ -84,7 +84,7 @@ impl Quorum {
         owners: &[NodeId],
         reachable: impl Fn(NodeId) -> bool,
     ) -> Quorum {
-        let sets = SmallVec::from_buf([OwnerSet::new(owners, &[], reachable)]);
+        let sets = SmallVec::from([OwnerSet::new(owners, &[], reachable)]);
         Quorum { needed, sets, planted: None }
     }
 

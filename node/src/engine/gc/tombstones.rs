@@ -525,7 +525,7 @@ impl GcRound {
             self.participants.extend(turn.view.fallbacks(class, partition));
         }
         if Planted::SilentPassedOver.is_armed(turn.planted) {
-            let reaches = |node: &mut NodeId| turn.reaches(*node);
+            let reaches = |node: &NodeId| turn.reaches(*node);
             self.participants.retain(reaches);
             self.owners.retain(reaches);
         }

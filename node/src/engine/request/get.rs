@@ -161,9 +161,9 @@ pub(crate) struct Get {
     handover: Handover,
     holdings: Holdings,
     own: Own,
-    early_digests: SmallVec<[EarlyDigest; 2]>,
+    early_digests: SmallVec<EarlyDigest, 2>,
     /// Owners whose full record was requested, because their digest matched no local record.
-    asked_whole: SmallVec<[NodeId; 2]>,
+    asked_whole: SmallVec<NodeId, 2>,
     /// The timeout for the local read has been set.
     watches_own: bool,
     /// At least one of the records read may not be durable.

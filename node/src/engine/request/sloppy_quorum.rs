@@ -131,11 +131,11 @@ impl SloppyQuorum {
         let mut missing = self.owners.missing();
         missing.sort_by_key(|owner| std::cmp::Reverse(self.owners.sets_of(*owner)));
         // Match the fallbacks with the fewest targets first, since the others have more choice.
-        let mut assigned: SmallVec<[&Fallback; 3]> = fallbacks.assigned.iter().collect();
+        let mut assigned: SmallVec<&Fallback, 3> = fallbacks.assigned.iter().collect();
         assigned.sort_by_key(|one| one.held);
         let own = self.coordinator.filter(|_| fallbacks.own == Some(Some(Ok(()))));
         let hints = assigned.iter().map(|one| (one.node, &one.targets[..one.held]));
-        let mut hints: SmallVec<[_; 4]> = hints.chain(own.map(|me| (me, &missing[..]))).collect();
+        let mut hints: SmallVec<_, 4> = hints.chain(own.map(|me| (me, &missing[..]))).collect();
         // A fallback on an owner's machine has no choice at all.
         hints.sort_by_key(|(node, _)| !self.shares_machine(*node, &missing));
         let mut counted = self.owners.counted();
@@ -299,7 +299,7 @@ impl SloppyQuorum {
         let mut fallbacks = self.fallbacks.take().unwrap_or_else(|| {
             Box::new(Fallbacks { untried: all(), assigned: Vec::new(), own: None })
         });
-        let (mut asked, mut missed) = (Owners::new(), Owners::from_slice(missed));
+        let (mut asked, mut missed) = (Owners::new(), Owners::from(missed));
         // A coordinating fallback already counts for the owner on its machine.
         missed.sort_by_key(|owner| self.shares_machine(*owner, self.coordinator.as_slice()));
         for owner in missed {
@@ -308,7 +308,7 @@ impl SloppyQuorum {
             match fallbacks.assigned.iter_mut().find(|one| one.node == node) {
                 Some(fallback) => fallback.targets.push(owner),
                 None => {
-                    let targets = Owners::from_slice(&[owner]);
+                    let targets = Owners::from(&[owner]);
                     let (held, failed, is_overdue) = (0, None, false);
                     fallbacks.assigned.push(Fallback { node, targets, held, failed, is_overdue });
                 }

@@ -348,7 +348,7 @@ impl World {
         let is_majority = usize::from(operation.quorum) == self.copies() / 2 + 1;
         // The bucket's default quorum is a majority only for up to three replicas.
         let is_left = self.epochs.may_change && is_majority && self.copies() <= 3;
-        Some(operation.quorum).filter(|_| !is_left)
+        (!is_left).then_some(operation.quorum)
     }
 
     fn request(&self, running: &Running, deadline_ms: u32) -> Request {

@@ -203,7 +203,7 @@ impl World {
             }
             let told = self.registers.told.entry(*key).or_insert_with(|| vec![0]);
             let condition = match replaces {
-                ContextChoice::Nothing => Some(0).filter(|_| !deletes),
+                ContextChoice::Nothing => (!deletes).then_some(0),
                 ContextChoice::Held => told.last().copied(),
                 ContextChoice::Stale => Some(told[id as usize % told.len()]),
                 _ => None,

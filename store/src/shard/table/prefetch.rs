@@ -17,7 +17,7 @@ use crate::request::StoreRequest;
 
 const CACHE_LINE_BYTES: usize = 64;
 
-type Group<T> = SmallVec<[T; PREFETCHED_KEYS]>;
+type Group<T> = SmallVec<T, PREFETCHED_KEYS>;
 
 impl Table {
     /// Prefetches what the first of these requests will read. Returns those of their keys that the table lacks.

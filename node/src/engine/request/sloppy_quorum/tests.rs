@@ -16,7 +16,7 @@ const D: NodeId = NodeId(4);
 const E: NodeId = NodeId(5);
 
 fn fallbacks() -> Owners {
-    Owners::from_slice(&[D, E])
+    Owners::from(&[D, E])
 }
 
 fn copies(up: &[NodeId], sloppy: bool) -> SloppyQuorum {
@@ -38,7 +38,7 @@ fn each_missed_owner_has_a_fallback_of_its_own_as_far_as_there_are_any() {
     assert_eq!((copies.at_owners(), copies.at_fallbacks()), (1, 1));
 
     let mut few = self::copies(&[A], true);
-    let calls = few.assign_fallbacks(&[B, C], || Owners::from_slice(&[D]), |_| true);
+    let calls = few.assign_fallbacks(&[B, C], || Owners::from(&[D]), |_| true);
     assert_eq!(calls, [(D, vec![B, C])], "it holds it for both, and counts once");
     few.count(D, 2);
     assert_eq!(few.got(), 1);
@@ -70,7 +70,7 @@ fn a_fallback_and_the_owner_it_stood_in_for_are_one_copy() {
     assert!(copies.is_reached());
 
     let mut both = self::copies(&[A], true);
-    both.assign_fallbacks(&[B, C], || Owners::from_slice(&[D]), |_| true);
+    both.assign_fallbacks(&[B, C], || Owners::from(&[D]), |_| true);
     both.count(D, 2);
     both.count(B, 0);
     assert_eq!(both.got(), 2, "it is left for the other one");
@@ -101,7 +101,7 @@ fn a_fallback_that_coordinates_holds_it_for_all_and_calls_the_others() {
 
 #[test]
 fn what_a_fallback_said_before_it_was_asked_to_hold_for_one_more_says_nothing_of_that_one() {
-    let one = || Owners::from_slice(&[D]);
+    let one = || Owners::from(&[D]);
     let mut copies = SloppyQuorum::new(Quorum::new(3, &[A, B, C], |_| true), true);
     assert_eq!(copies.assign_fallbacks(&[B], one, |_| true), [(D, vec![B])]);
     copies.count(D, 1);
@@ -121,7 +121,7 @@ fn what_a_fallback_said_before_it_was_asked_to_hold_for_one_more_says_nothing_of
 
 #[test]
 fn a_fallback_that_refuses_one_more_is_a_copy_for_the_first_all_the_same() {
-    let one = || Owners::from_slice(&[D]);
+    let one = || Owners::from(&[D]);
     let mut copies = copies(&[A], true);
     copies.assign_fallbacks(&[B], one, |_| true);
     copies.count(D, 1);

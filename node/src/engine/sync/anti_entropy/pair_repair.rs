@@ -161,7 +161,7 @@ impl Machine for PairRepair {
                     let (from, way) = (self.peer, Way::Exchange);
                     turn.note(EventKey::of(&self.key), Happened::Merged { from, way, live });
                 }
-                self.give(turn, Some(set).filter(|_| wants), true)
+                self.give(turn, wants.then_some(set), true)
             }
             (PairPhase::Syncing { awaits_store, .. }, StoreEvent::Durable { .. }) => {
                 *awaits_store = false;

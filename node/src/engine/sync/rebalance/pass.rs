@@ -122,7 +122,7 @@ impl HandoverPass {
             let to = match owners.contains(&turn.me) {
                 _ if Planted::DropsForeignHints.is_armed(turn.planted) => Owners::new(),
                 // The hint becomes this node's replica, so no copy is lost. Anti-entropy updates the other owners.
-                true => Owners::from_slice(&[turn.me]),
+                true => Owners::from(&[turn.me]),
                 false => owners,
             };
             self.handovers.waiting.push_back(RecordHandover::new(key, to));
