@@ -1,9 +1,9 @@
 //! The way of one request through `s3s` and back, with the checks that `s3s` leaves to its users.
 //!
 //! `screen` checks headers and the query. `body` bounds a body's time, and `chunks` its memory. Then `signature` or `signature_v2`
-//! authenticates the request, `rewrite` puts it into a form that `s3s` reads correctly, and `s3s` routes it. POST forms carry their signature in the body, so `form`
-//! prepares them for a single pass, after `form_data` has parsed them. `response` completes the answer, which also gets a line in the
-//! access log. `spelling` changes the case of its header names for some clients.
+//! authenticates the request, `rewrite` puts it into a form that `s3s` reads correctly, and `s3s` routes it. POST forms carry their
+//! signature in the body, so `form` prepares them for a single pass, after `form_data` has parsed them. `response` completes the answer,
+//! which also gets a line in the access log. `spelling` changes the case of its header names for some clients.
 
 mod body;
 mod chunks;
