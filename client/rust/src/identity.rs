@@ -78,7 +78,10 @@ type Builder = rustls::ConfigBuilder<rustls::ClientConfig, WantsClientCert>;
     reason = "ring has no post-quantum key exchange, but the alternative needs a far larger C build"
 )]
 pub fn crypto_provider() -> Arc<rustls::crypto::CryptoProvider> {
-    Arc::new(rustls::crypto::ring::default_provider())
+    let mut provider = rustls::crypto::ring::default_provider();
+    // A client sends a key for its first group. That would be P-384, which is slow, and which nodes do not accept.
+    provider.kx_groups.sort_by_key(|group| group.name() == rustls::NamedGroup::secp384r1);
+    Arc::new(provider)
 }
 
 /// TLS 1.3 with the cluster's CA as its only root, and its verifier.

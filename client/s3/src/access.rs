@@ -15,6 +15,7 @@ use s3s::{S3Error, S3Request, S3Result, TrailingHeaders, s3_error};
 
 use crate::Gateway;
 use crate::catalog::{Known, S3Bucket};
+use crate::error::require;
 use crate::http::{Hooks, Tracked};
 use crate::memory::Sender;
 
@@ -64,6 +65,7 @@ impl Call {
         let tracked: Tracked = request.extensions.remove().expect("the router has added it");
         let known = gateway.catalog.known()?;
         let mut progress = tracked.lock();
+        require!(!progress.is_only_checked, InternalError);
         let token = progress.access_key.as_ref().and_then(|it| known.tokens.get(it).cloned());
         let headers = std::mem::take(&mut progress.request_headers);
         let trailers = progress.trailers.take();

@@ -23,7 +23,8 @@ use crate::access::{Call, Need};
 use crate::error::{custom, failed_condition, without_controls};
 use crate::http::{Hooks, Tracked};
 
-/// Writes an answer that has only a body, and returns an empty one for `s3s`. That would refuse the control characters that keys may have.
+/// Writes an answer that has only a body, and returns an empty one for `s3s`. That would refuse the control characters that keys, and the
+/// configurations of an earlier release, may have.
 fn send_document<T: xml::Serialize + Default>(tracked: &Tracked, output: &T) -> S3Result<T> {
     let mut document = Vec::new();
     let mut serializer = xml::Serializer::new(&mut document);
@@ -85,12 +86,12 @@ calls! {
     bucket::put_bucket_versioning(PutBucketVersioningInput) -> PutBucketVersioningOutput;
     copy::copy_object(CopyObjectInput) -> CopyObjectOutput;
     copy::upload_part_copy(UploadPartCopyInput) -> UploadPartCopyOutput;
-    cors::get_bucket_cors(GetBucketCorsInput) -> GetBucketCorsOutput;
+    cors::get_bucket_cors(GetBucketCorsInput) -> GetBucketCorsOutput => send_document;
     cors::put_bucket_cors(PutBucketCorsInput) -> PutBucketCorsOutput;
     cors::delete_bucket_cors(DeleteBucketCorsInput) -> DeleteBucketCorsOutput;
     delete::delete_object(DeleteObjectInput) -> DeleteObjectOutput;
     delete::delete_objects(DeleteObjectsInput) -> DeleteObjectsOutput => send_document;
-    lifecycle::get_bucket_lifecycle_configuration(GetBucketLifecycleConfigurationInput) -> GetBucketLifecycleConfigurationOutput;
+    lifecycle::get_bucket_lifecycle_configuration(GetBucketLifecycleConfigurationInput) -> GetBucketLifecycleConfigurationOutput => send_document;
     lifecycle::put_bucket_lifecycle_configuration(PutBucketLifecycleConfigurationInput) -> PutBucketLifecycleConfigurationOutput;
     lifecycle::delete_bucket_lifecycle(DeleteBucketLifecycleInput) -> DeleteBucketLifecycleOutput;
     list::list_objects(ListObjectsInput) -> ListObjectsOutput => send_document;
@@ -105,7 +106,7 @@ calls! {
     read::get_object(GetObjectInput) -> GetObjectOutput;
     read::head_object(HeadObjectInput) -> HeadObjectOutput;
     read::get_object_attributes(GetObjectAttributesInput) -> GetObjectAttributesOutput;
-    tagging::get_bucket_tagging(GetBucketTaggingInput) -> GetBucketTaggingOutput;
+    tagging::get_bucket_tagging(GetBucketTaggingInput) -> GetBucketTaggingOutput => send_document;
     tagging::put_bucket_tagging(PutBucketTaggingInput) -> PutBucketTaggingOutput;
     tagging::delete_bucket_tagging(DeleteBucketTaggingInput) -> DeleteBucketTaggingOutput;
     tagging::get_object_tagging(GetObjectTaggingInput) -> GetObjectTaggingOutput => send_document;

@@ -58,6 +58,8 @@ pub(crate) struct Progress {
     pub(crate) request_headers: HeaderMap,
     pub(crate) trailers: Option<TrailingHeaders>,
     pub(crate) is_form: bool,
+    /// See [`only_checked_get`].
+    pub(crate) is_only_checked: bool,
     /// The tags in the body of CreateBucket, as a `Tagging` document.
     pub(crate) bucket_tags: Option<String>,
     /// The request's URL without its query.
@@ -202,7 +204,38 @@ struct Arrival {
 }
 
 async fn pass(service: &service::S3Service, request: HttpRequest) -> S3Result<HttpResponse> {
-    Box::pin(service.call(request)).await.map_err(|_| s3_error!(InternalError))
+    let as_get = (request.method() == Method::HEAD).then(|| only_checked_get(&request));
+    let response = call(service, request).await?;
+    let lacks_error = response.status().as_u16() >= 400
+        && response.body().bytes().is_none_or(|body| body.is_empty());
+    let Some(get) = as_get.filter(|_| lacks_error) else { return Ok(response) };
+    let explained = call(service, get).await?;
+    Ok(if explained.status() == response.status() { explained } else { response })
+}
+
+/// When `s3s` refuses a HEAD, it leaves out the error, which the access log needs. This request gets the same one, and is never served.
+fn only_checked_get(head: &HttpRequest) -> HttpRequest {
+    let mut get = Request::new(Body::empty());
+    *get.uri_mut() = head.uri().clone();
+    *get.headers_mut() = head.headers().clone();
+    let request_headers = head.headers().clone();
+    let progress = Progress { request_headers, is_only_checked: true, ..Progress::default() };
+    get.extensions_mut().insert(Tracked(Arc::new(Mutex::new(progress))));
+    get
+}
+
+async fn call(service: &service::S3Service, request: HttpRequest) -> S3Result<HttpResponse> {
+    Box::pin(service.call(request)).await.map_err(|error| {
+        // Only its own errors can still have one, when they repeat a part of the request.
+        if error.to_string().contains("contains a control character") {
+            s3_error!(
+                InvalidArgument,
+                "A parameter or a field is invalid, and has a control character."
+            )
+        } else {
+            s3_error!(InternalError)
+        }
+    })
 }
 
 impl Router {

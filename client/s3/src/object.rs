@@ -122,6 +122,8 @@ pub(crate) fn parse_date(text: &str) -> Option<Timestamp> {
     httpdate::parse_http_date(text)
         .map(Timestamp::from)
         .or_else(|_| other().map(Timestamp::from))
+        // Only this parser takes the year 1, which is the zero time of Go and .NET.
+        .or_else(|_| Timestamp::parse(TimestampFormat::HttpDate, text))
         .ok()
 }
 

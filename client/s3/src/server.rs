@@ -21,14 +21,13 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{Semaphore, watch};
 use tokio::task::JoinSet;
 use tokio::time::{Sleep, interval, sleep, timeout};
-use tokio_rustls::TlsAcceptor;
 
 use crate::catalog::{Catalog, lock};
 use crate::http::Router;
 use crate::interim::{Interim, WithInterim};
 use crate::memory::{Memory, ReadBuffer};
 use crate::metrics::{self, Metrics};
-use crate::tls::Tls;
+use crate::tls::{Tls, TlsAcceptor};
 use crate::{Gateway, Options, StartError, admin, host, limits, sweep};
 
 /// A gateway that has reached its cluster and opened its ports.

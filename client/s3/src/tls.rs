@@ -12,11 +12,45 @@ use rustls::client::verify_server_cert_signed_by_trust_anchor;
 use rustls::pki_types::pem::{self, PemObject};
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, UnixTime};
 use rustls::server::ParsedCertificate;
-use rustls::{CertificateError, RootCertStore};
-use tokio_rustls::TlsAcceptor;
+use rustls::{CertificateError, NamedGroup, RootCertStore, ServerConfig};
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio_rustls::LazyConfigAcceptor;
+use tokio_rustls::server::TlsStream;
 
 use crate::error::StartError;
 use crate::limits;
+
+/// `rustls` prefers the curve P-384, which is slow and costs most clients a further round trip. So only clients without another get it.
+#[derive(Clone)]
+pub(crate) struct TlsAcceptor {
+    usual: Arc<ServerConfig>,
+    with_p384: Arc<ServerConfig>,
+}
+
+impl TlsAcceptor {
+    fn new(with_p384: ServerConfig) -> Result<TlsAcceptor, rustls::Error> {
+        let mut provider = Arc::unwrap_or_clone(Arc::clone(with_p384.crypto_provider()));
+        provider.kx_groups.retain(|group| group.name() != NamedGroup::secp384r1);
+        let usual = ServerConfig::builder_with_provider(provider.into())
+            .with_safe_default_protocol_versions()?
+            .with_no_client_auth()
+            .with_cert_resolver(Arc::clone(&with_p384.cert_resolver));
+        Ok(TlsAcceptor { usual: usual.into(), with_p384: with_p384.into() })
+    }
+
+    pub(crate) async fn accept<T: AsyncRead + AsyncWrite + Unpin>(
+        &self,
+        io: T,
+    ) -> io::Result<TlsStream<T>> {
+        let handshake = LazyConfigAcceptor::new(Default::default(), io).await?;
+        let is_fast =
+            |group: &NamedGroup| matches!(group, NamedGroup::X25519 | NamedGroup::secp256r1);
+        let has_fast_group =
+            handshake.client_hello().named_groups().is_some_and(|it| it.iter().any(is_fast));
+        let config = if has_fast_group { &self.usual } else { &self.with_p384 };
+        handshake.into_stream(Arc::clone(config)).await
+    }
+}
 
 /// The acceptor for the last usable files, and the contents that were last tried.
 #[derive(Default)]
@@ -57,7 +91,7 @@ impl Tls {
             ));
         }
         let certificate = chain[0].clone();
-        let config = rustls::ServerConfig::builder_with_provider(provider);
+        let config = ServerConfig::builder_with_provider(provider);
         let config = config.with_safe_default_protocol_versions()?.with_no_client_auth();
         let config = match config.with_single_cert(chain, key) {
             Err(rustls::Error::InconsistentKeys(_)) => {
@@ -72,7 +106,7 @@ impl Tls {
             }
             config => config?,
         };
-        self.acceptor = Some(Arc::new(config).into());
+        self.acceptor = Some(TlsAcceptor::new(config)?);
         self.certificate = Some(certificate);
         Ok(())
     }

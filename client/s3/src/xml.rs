@@ -373,7 +373,7 @@ mod tests {
                 "latin1",
             ),
             ("<Delete/>".to_owned(), "must be <LifecycleConfiguration>"),
-            ("<a>".repeat(500_000), "limit"),
+            ("<a>".repeat(500_000), "too deeply nested"),
         ] {
             let error = normalise(document.as_bytes(), &schema::LIFECYCLE).unwrap_err();
             assert!(error.message().unwrap().contains(cause), "{error}");

@@ -517,10 +517,59 @@ def test_a_v2_signature_is_checked_with_each_kind_of_date(site, s3, bucket, at):
     assert get({"x-amz-date": now}, signature("", f"x-amz-date:{now}", path)) == 200
     for wrong in "", signature(now, path, secret="other"), signature(now, f"{path}/"), signature(now, f"{path}2"):
         assert get({"date": now}, wrong) == "SignatureDoesNotMatch"
-    for expires, signed, expected in (2**32, 2**32, 200), (1, 1, "AccessDenied"), (2**32, 1, "SignatureDoesNotMatch"):
+    for expires, signed, expected in (2**38, 2**38, 200), (1, 1, "AccessDenied"), (2**32, 1, "SignatureDoesNotMatch"):
         query = {
             "AWSAccessKeyId": site.key["access_key"],
             "Expires": expires,
             "Signature": signature(str(signed), path),
         }
         assert end(begin(f"{s3.meta.endpoint_url}{path}?{urlencode(query)}", {}, 0, "GET")) == expected
+
+
+def test_errors_of_the_library_say_what_to_do(site, s3, bucket):
+    assert raw(site, s3, "GET", f"/{bucket}?max-keys=%01").status == 400
+    assert "3 to 63 lowercase" in raw(site, s3, "GET", "/My_Bucket").text
+    assert raw(site, s3, "GET", f"/{bucket}?events=all&prefix=a").status == 501
+
+
+def test_the_access_log_names_the_error_of_a_head(site, s3, bucket, at):
+    s3.put_object(**at, Body=b"x")
+    refused = raw(site, s3, "HEAD", "/My_Bucket").headers["x-amz-request-id"]
+
+    def is_logged():
+        return any(refused in it and "InvalidBucketName" in it for it in (site.dir / "log").read_text().splitlines())
+
+    until(is_logged)
+    assert urllib3.request("HEAD", s3.generate_presigned_url("get_object", at)).status == 403
+
+
+def test_the_list_of_signed_headers_may_have_any_order(site, s3, bucket):
+    url = f"{s3.meta.endpoint_url}/{bucket}/key"
+    headers = signed(site, url, {})
+    [names] = re.findall("SignedHeaders=([^,]*)", headers["Authorization"])
+    headers["Authorization"] = headers["Authorization"].replace(names, ";".join(reversed(names.split(";"))) + ";")
+    assert end(begin(url, headers, 1), b"x") == 200
+
+
+@pytest.mark.parametrize("groups", ["X25519:P-256:P-384", "P-384"])
+def test_a_tls_handshake_takes_one_round_trip(site, groups):
+    address = urlsplit(site.gateway(*site.tls())["endpoint"]).netloc
+    said = site.run("openssl", "s_client", "-connect", address, "-msg", "-groups", groups).stdout
+    assert (said.count(b"ClientHello"), said.count(b"Finished")) == (1, 2)
+
+
+def test_a_put_keeps_the_content_headers_in_its_query_or_is_refused(site, s3, bucket, at):
+    assert raw(site, s3, "PUT", f"/{bucket}/key?Content-Encoding=gzip", "x").status == 400
+    url = client(s3.meta.endpoint_url, site.key, signature_version="s3").generate_presigned_url("put_object", at)
+    assert end(begin(f"{url}&Content-Encoding=gzip", {}, 1), b"x") == 200
+    assert s3.head_object(**at)["ContentEncoding"] == "gzip"
+    assert (
+        raw(site, s3, "GET", f"/{bucket}/key", "", {"if-unmodified-since": "Mon, 01 Jan 0001 00:00:00 GMT"}).status
+        == 412
+    )
+
+
+def test_an_announced_body_that_is_missing_is_the_clients_fault(site, s3, bucket):
+    url = f"{s3.meta.endpoint_url}/{bucket}?versioning"
+    headers = signed(site, url, {"x-amz-decoded-content-length": "80"}, SIGNED_CHUNKS)
+    assert end(begin(url, headers, 0)) == "IncompleteBody"

@@ -74,7 +74,7 @@ impl ClusterAuthority {
     /// # Errors
     /// [`IssueError`] when no certificate could be made.
     pub fn create(cluster: &str, now: SystemTime) -> Result<ClusterAuthority, IssueError> {
-        let key = KeyPair::generate()?;
+        let key = super::public_key::generate_key()?;
         let params = params(cluster, Some(key_name(&key)), now)?;
         let certificate = params.self_signed(&key)?;
         let certificate_pem = certificate.pem();
@@ -299,7 +299,7 @@ impl ClusterAuthority {
         usages: Vec<ExtendedKeyUsagePurpose>,
         now: SystemTime,
     ) -> Result<Issued, IssueError> {
-        let key = KeyPair::generate()?;
+        let key = super::public_key::generate_key()?;
         let certificate = self.certify(name, usages, &key, (CERTIFICATE_VALID, now))?;
         Ok(Issued { certificate_pem: certificate.pem(), key_pem: key.serialize_pem() })
     }

@@ -46,12 +46,17 @@ impl PublicKeyData for PublicKey {
     }
 }
 
+/// A new key on the curve P-256, the only one that a request may have. The library's default is another, and much slower.
+pub(super) fn generate_key() -> Result<KeyPair, rcgen::Error> {
+    KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)
+}
+
 /// A fresh private key in PEM. Secret.
 ///
 /// # Errors
 /// [`IssueError`] when the system gives no random numbers.
 pub fn make_key() -> Result<String, IssueError> {
-    Ok(KeyPair::generate()?.serialize_pem())
+    Ok(generate_key()?.serialize_pem())
 }
 
 /// The public half of a private key, both in PEM.

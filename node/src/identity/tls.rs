@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use rustls::crypto::CryptoProvider;
+use rustls::crypto::ring::kx_group;
 use rustls::server::danger::ClientCertVerifier;
 use rustls::server::{
     ClientCertVerifierBuilder, ClientHello, NoServerSessionStorage, ResolvesServerCert,
@@ -131,5 +132,7 @@ fn accept(
     reason = "ring has no post-quantum key exchange, but the alternative needs a far larger C build"
 )]
 fn provider() -> Arc<CryptoProvider> {
-    Arc::new(rustls::crypto::ring::default_provider())
+    let provider = rustls::crypto::ring::default_provider();
+    // A server would prefer P-384, which is slow and costs most clients a further round trip.
+    Arc::new(CryptoProvider { kx_groups: vec![kx_group::X25519, kx_group::SECP256R1], ..provider })
 }

@@ -207,7 +207,8 @@ impl Repository {
                             has_reached_store = true;
                             continue;
                         }
-                        Err(error) => error,
+                        // The listing's 404 must not pass for that of the file.
+                        Err(error) => Error::Generic { store: "S3", source: error.into() },
                     }
                 }
                 Err(error) if self.directory.is_none() && may_pass(&error) => error,

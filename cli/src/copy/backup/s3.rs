@@ -415,9 +415,12 @@ fn check_credentials(name: &str) -> Outcome<()> {
             return Err(Failure::usage(format!("{name} is longer than {WORD_BYTES} bytes")));
         }
     }
-    let content_type = "AWS_DEFAULT_CONTENT_TYPE";
-    if variable(content_type).is_some_and(|it| it.contains(char::is_control)) {
-        return Err(Failure::usage(format!("{content_type} contains a line end")));
+    for header in ["AWS_DEFAULT_CONTENT_TYPE", "AWS_SSE_KMS_KEY_ID"] {
+        if variable(header).is_some_and(|it| it.contains(char::is_control) || !it.is_ascii()) {
+            return Err(Failure::usage(format!(
+                "{header} contains a line end, or a character that is not ASCII"
+            )));
+        }
     }
     if let Some(file) = token_file() {
         file.check().map_err(|fault| {

@@ -3,6 +3,7 @@
 use std::io;
 
 use object_store::Error;
+use object_store::client::{HttpError, HttpErrorKind};
 use rustix::io::Errno;
 
 /// The HTTP status of a full store.
@@ -68,13 +69,19 @@ pub(super) fn status_of(error: &Error) -> Option<u16> {
 /// Whether a request has failed in the network, or because the store is busy or down.
 pub(super) fn may_pass(error: &Error) -> bool {
     match status_of(error) {
-        None => matches!(error, Error::Generic { .. }),
+        None => matches!(error, Error::Generic { .. }) && !is_invalid_request(error),
         Some(400 | 409) => has_code(error, &PASSING_CODES),
         Some(404) => is_page_of_proxy(error),
         // Not implemented, and a full store.
         Some(501 | INSUFFICIENT_STORAGE) => false,
         Some(status) => matches!(status, 408 | 429 | 500..),
     }
+}
+
+/// Whether the library could not even build the request.
+fn is_invalid_request(error: &Error) -> bool {
+    let mut errors = causes(error).filter_map(|it| it.downcast_ref::<HttpError>());
+    errors.any(|it| it.kind() == HttpErrorKind::InvalidRequest)
 }
 
 pub(super) fn is_full(error: &Error) -> bool {

@@ -183,12 +183,11 @@ pub(super) async fn get_bucket_lifecycle_configuration(
         NoSuchLifecycleConfiguration,
         "The bucket has no lifecycle rules."
     );
-    Ok(dto::GetBucketLifecycleConfigurationOutput {
-        rules: Some(configuration.lifecycle.clone()),
-        transition_default_minimum_object_size: transition_minimum(
-            configuration.transitions_small_objects,
-        ),
-    })
+    if let Some(minimum) = transition_minimum(configuration.transitions_small_objects) {
+        call.tracked.set_header("x-amz-transition-default-minimum-object-size", minimum.as_str());
+    }
+    let rules = Some(configuration.lifecycle.clone());
+    Ok(dto::GetBucketLifecycleConfigurationOutput { rules, ..Default::default() })
 }
 
 pub(super) async fn put_bucket_lifecycle_configuration(

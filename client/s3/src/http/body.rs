@@ -54,8 +54,11 @@ impl AnnouncedSha256 {
             let hex = value.to_ascii_lowercase();
             return Ok(Some(AnnouncedSha256 { hex, is_signed, hasher: Sha256::new() }));
         }
+        // `s3s` refuses other signed values itself, except for a hash in base64.
         require!(
-            is_signed || value == "UNSIGNED-PAYLOAD" || value.starts_with("STREAMING-"),
+            is_signed && !value.ends_with('=')
+                || value == "UNSIGNED-PAYLOAD"
+                || value.starts_with("STREAMING-"),
             InvalidArgument,
             "x-amz-content-sha256 must be 64 hex digits, or UNSIGNED-PAYLOAD."
         );
@@ -79,6 +82,12 @@ pub(super) fn guard(
 ) -> S3Result<()> {
     let announced = AnnouncedSha256::of(request)?;
     if tracked.lock().length == Some(0) {
+        let decoded_length = header(request.headers(), "x-amz-decoded-content-length");
+        require!(
+            chunk_signing(request.headers()).is_none() || decoded_length.is_none_or(|it| it == "0"),
+            IncompleteBody,
+            "The announced body is missing."
+        );
         return announced.map_or(Ok(()), AnnouncedSha256::check);
     }
     let announced = announced.filter(|it| !it.is_signed);

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use hyper::body::Frame;
 use hyper::header::{CONTENT_RANGE, CONTENT_TYPE, HeaderValue};
 use hyper::{HeaderMap, StatusCode};
-use s3s::{Body, HttpResponse, S3Error, S3Result};
+use s3s::{Body, HttpResponse, S3Error, S3ErrorCode, S3Result};
 use tokio::time::{Interval, MissedTickBehavior, interval};
 
 use super::order::in_amazons_order;
@@ -180,9 +180,10 @@ fn correct_xml(
     let code = element(&xml, "Code").filter(|_| is_error).map(str::to_owned);
     if let Some(code) = &code {
         let mut further = String::new();
-        if let Some(message) = default_message(code).filter(|_| element(&xml, "Message").is_none())
+        if let Some(message) = own_message(code)
+            && let Some(given) = element(&xml, "Message").filter(|it| is_default_message(code, it))
         {
-            further += &format!("<Message>{message}</Message>");
+            xml = xml.replacen(given, message, 1);
         }
         if let Some(condition) = progress.failed_condition {
             further += &format!("<Condition>{condition}</Condition>");
@@ -202,8 +203,15 @@ fn size_of_unsatisfied_range(progress: &Progress) -> Option<&str> {
     super::header(&progress.headers, "content-range")?.strip_prefix("bytes */")
 }
 
-/// For the errors that `s3s` reports without a message.
-fn default_message(code: &str) -> Option<&'static str> {
+/// Whether `s3s` has added this escaped text to an error that had none.
+fn is_default_message(code: &str, escaped: &str) -> bool {
+    let message = escaped.replace("&apos;", "'").replace("&quot;", "\"");
+    S3ErrorCode::from_bytes(code.as_bytes())
+        .is_some_and(|it| it.default_message() == Some(&message))
+}
+
+/// For the errors whose default message does not say what to do.
+fn own_message(code: &str) -> Option<&'static str> {
     Some(match code {
         "MalformedXML" => "The XML is invalid: an ETag or a grantee cannot be read.",
         "MissingRequestBodyError" => "This call needs an XML body.",

@@ -237,7 +237,9 @@ fn check_no_query_headers(query: &Query<'_>, headers: &HeaderMap) -> S3Result<()
     for (name, value) in query {
         let lowercase = name.to_ascii_lowercase();
         require!(lowercase != VERSION_HEADER, InvalidArgument, "{NAME_THE_VERSION}");
-        let is_header = lowercase.starts_with("x-amz-") || lowercase == "content-md5";
+        let is_header = lowercase.starts_with("x-amz-")
+            || lowercase == "content-md5"
+            || object::CONTENT_HEADERS.contains(&&*lowercase) && lowercase != "expires";
         let is_of_signature = SIGNATURE_PARAMETERS.contains(&name.as_ref());
         if is_header && !is_of_signature || lowercase == "x-amz-content-sha256" {
             require!(
@@ -320,12 +322,14 @@ fn add_query_headers(query: &Query<'_>, headers: &mut HeaderMap) -> S3Result<()>
         let lowercase = name.to_ascii_lowercase();
         // Many HTTP clients add a type of their own, which is no contradiction.
         let is_only_type = lowercase == "content-type" && !headers.contains_key("content-type");
-        let describes_content = is_only_type
-            || lowercase == "content-md5"
-            || object::CONTENT_HEADERS.contains(&&*lowercase);
-        // A V2 signature does not cover those parameters, and its `Expires` is its own.
-        let is_header = lowercase.starts_with("x-amz-")
-            || describes_content && !query.contains_key("Signature");
+        // A V2 signature covers these two only as headers, and its `Expires` is its own.
+        let is_only_of_v4 = is_only_type || lowercase == "content-md5" || lowercase == "expires";
+        let is_header = match is_only_of_v4 {
+            true => !query.contains_key("Signature"),
+            false => {
+                lowercase.starts_with("x-amz-") || object::CONTENT_HEADERS.contains(&&*lowercase)
+            }
+        };
         if !is_header || SIGNATURE_PARAMETERS.contains(&name.as_ref()) {
             continue;
         }
@@ -386,7 +390,10 @@ pub(super) fn check_call(
         // `s3s` takes a subresource that it does not know for a listing. A subresource has no value.
         let is_known =
             |name: &str| is_text(name) || matches!(name, "" | "max-keys" | "encoding-type");
-        if let Some((name, _)) = query.iter().find(|(name, it)| it.is_empty() && !is_known(name)) {
+        // `events` is MinIO's call for notifications.
+        let is_subresource =
+            |name: &str, value: &str| value.is_empty() && !is_known(name) || name == "events";
+        if let Some((name, _)) = query.iter().find(|(name, value)| is_subresource(name, value)) {
             return Err(s3_error!(NotImplemented, "The subresource {name} is not implemented."));
         }
     }

@@ -31,8 +31,10 @@ impl S3Route for Intercept {
     }
 
     async fn call(&self, mut request: S3Request<Body>) -> S3Result<S3Response<Body>> {
-        let slot: Slot = request.extensions.remove().expect("`attempt` has added it");
-        *lock(&slot.0) = Some(request);
+        // A request that only explains an error has none.
+        if let Some(slot) = request.extensions.remove::<Slot>() {
+            *lock(&slot.0) = Some(request);
+        }
         Ok(S3Response::new(Body::empty()))
     }
 }
@@ -62,6 +64,7 @@ pub(super) async fn check(
         tracked.lock().access_key = Some(access_key);
         request = Request::from_parts(head, body);
     } else {
+        sort_signed_headers(request.headers_mut());
         let of_query = take_headers_of_query(request.headers_mut(), &query);
         let signed = match attempt(service, request).await? {
             Ok(signed) => signed,
@@ -78,6 +81,21 @@ pub(super) async fn check(
     request.headers_mut().remove("authorization");
     *request.uri_mut() = if is_presigned { without_signature(&uri, &query)? } else { uri.clone() };
     Ok(Checked::Valid(request))
+}
+
+/// Makes the list in `Authorization` the canonical one, which the signature covers. Some hand-written clients send it in another order.
+fn sort_signed_headers(headers: &mut HeaderMap) {
+    let text = header(headers, "authorization").unwrap_or_default();
+    let Some((head, rest)) = text.split_once("SignedHeaders=") else { return };
+    let (list, tail) = rest.split_at(rest.find(',').unwrap_or(rest.len()));
+    let mut names = Vec::from_iter(list.split(';').filter(|name| headers.contains_key(*name)));
+    names.sort_unstable();
+    let sorted = names.join(";");
+    if sorted != list
+        && let Ok(value) = format!("{head}SignedHeaders={sorted}{tail}").try_into()
+    {
+        headers.insert("authorization", value);
+    }
 }
 
 /// Removes the headers that `screen` has copied from a presigned query. The signature covers them there, but `s3s` would refuse them as

@@ -7,11 +7,10 @@ use std::sync::Arc;
 
 use hyper::http::request::Parts;
 use kvorum_protocol::ContentHash;
+use percent_encoding::percent_decode_str;
 use s3s::auth::S3Auth;
 use s3s::{S3Result, s3_error};
-use s3s_sigv2::{
-    AuthorizationV2, Mode, PresignedUrlV2, calculate_signature, create_string_to_sign,
-};
+use s3s_sigv2::{AuthorizationV2, Mode, calculate_signature, create_string_to_sign};
 
 use super::{Hooks, header, screen};
 use crate::error::require;
@@ -31,25 +30,39 @@ pub(super) async fn check(
             (Mode::HeaderAuth, parsed.access_key, parsed.signature)
         }
         None => {
-            let url = PresignedUrlV2::parse(&pairs).map_err(|_| {
-                s3_error!(InvalidRequest, "The URL needs AWSAccessKeyId, Expires and Signature.")
-            })?;
-            let has_expired = url.expires_time.as_millisecond() < local_ms() as i64;
-            require!(!has_expired, AccessDenied, "Request has expired");
-            (Mode::PresignedUrl, url.access_key, url.signature)
+            let expires_s = query.get("Expires").and_then(|it| it.parse::<u64>().ok());
+            let (Some(access_key), Some(signature), Some(expires_s)) =
+                (query.get("AWSAccessKeyId"), query.get("Signature"), expires_s)
+            else {
+                return Err(s3_error!(
+                    InvalidRequest,
+                    "The URL needs AWSAccessKeyId, Signature, and Expires in seconds since 1970."
+                ));
+            };
+            require!(
+                local_ms() <= expires_s.saturating_mul(1_000),
+                AccessDenied,
+                "Request has expired"
+            );
+            (Mode::PresignedUrl, &**access_key, &**signature)
         }
     };
     let secret = Hooks(Arc::clone(gateway)).get_secret_key(access_key).await?;
 
-    let names = request.headers.keys().map(|name| name.as_str());
-    let headers =
-        Vec::from_iter(names.filter_map(|name| Some((name, header(&request.headers, name)?))));
+    // `screen` has refused those that are signed and not UTF-8.
+    let texts = request
+        .headers
+        .iter()
+        .filter_map(|(name, value)| Some((name.as_str(), str::from_utf8(value.as_bytes()).ok()?)));
+    let headers = Vec::from_iter(texts);
     let bucket = header(&request.headers, "host").and_then(|host| gateway.bucket_in(host));
+    // Some clients encode the signature twice. Base64 itself has no percent sign.
+    let signature = percent_decode_str(signature).decode_utf8_lossy();
     let is_signed_for = |path: &str| {
         let method = request.method.as_str();
         let text =
             create_string_to_sign(mode, method, path, Some(&pairs), &headers, bucket.as_deref());
-        is_same_secret(&calculate_signature(secret.expose(), &text), signature)
+        is_same_secret(&calculate_signature(secret.expose(), &text), &signature)
     };
     // boto3 signs a slash after the bucket, but does not send it.
     let path = request.uri.path();
