@@ -428,7 +428,7 @@ def test_the_guard_holds_if_the_source_is_emptied_behind_a_running_scan(cluster)
     source.kill(["n1"])
     source.start_node("n1")
     mirror.send_signal(signal.SIGCONT)
-    assert mirror.wait(120) == 5
+    assert mirror.wait(120) == 5, (source.dir / "log").read_text()[-2000:]
     assert len(list(copy.keys("a/"))) == 20
 
 

@@ -55,6 +55,7 @@ pub(crate) fn normalise(bytes: &[u8], root: &Element) -> S3Result<String> {
 }
 
 fn malformed(cause: impl std::fmt::Display) -> S3Error {
+    let cause = cause.to_string().replace(|it| stood_for(it).is_some(), "\u{fffd}");
     s3_error!(MalformedXML, "The XML is invalid: {cause}.")
 }
 

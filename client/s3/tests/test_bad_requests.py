@@ -517,6 +517,9 @@ def test_a_v2_signature_is_checked_with_each_kind_of_date(site, s3, bucket, at):
     assert get({"x-amz-date": now}, signature("", f"x-amz-date:{now}", path)) == 200
     for wrong in "", signature(now, path, secret="other"), signature(now, f"{path}/"), signature(now, f"{path}2"):
         assert get({"date": now}, wrong) == "SignatureDoesNotMatch"
+    encoded = f"/{bucket}%2Fkey"
+    of_folder = {"date": now, "authorization": f"AWS {site.key['access_key']}:{signature(now, f'{encoded}/')}"}
+    assert end(begin(s3.meta.endpoint_url + encoded, of_folder, 0, "GET")) == "SignatureDoesNotMatch"
     for expires, signed, expected in (2**38, 2**38, 200), (1, 1, "AccessDenied"), (2**32, 1, "SignatureDoesNotMatch"):
         query = {
             "AWSAccessKeyId": site.key["access_key"],
@@ -573,3 +576,15 @@ def test_an_announced_body_that_is_missing_is_the_clients_fault(site, s3, bucket
     url = f"{s3.meta.endpoint_url}/{bucket}?versioning"
     headers = signed(site, url, {"x-amz-decoded-content-length": "80"}, SIGNED_CHUNKS)
     assert end(begin(url, headers, 0)) == "IncompleteBody"
+
+
+def test_a_form_is_answered_with_a_quoted_etag(s3, bucket, at):
+    status = {"success_action_status": "201"}
+    form = s3.generate_presigned_post(bucket, "key", status, [status])
+    answer = urllib3.request("POST", form["url"], fields=form["fields"] | {"file": ("a", b"hello")})
+    assert f"<ETag>{s3.head_object(**at)['ETag']}</ETag>" in answer.data.decode()
+
+
+def test_a_native_tag_that_is_no_checksum_is_ignored(site, s3, bucket, at):
+    site.kv("put", "key", "value", "-b", bucket, "--tag", ":checksum=CRC32:é")
+    assert s3.get_object(**at, ChecksumMode="ENABLED")["Body"].read() == b"value"

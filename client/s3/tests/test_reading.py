@@ -461,6 +461,9 @@ def test_versions_and_markers_are_listed_in_one_order_and_once(site, s3, bucket)
         s3.delete_object(Bucket=bucket, Key=key)
     listing = raw(site, s3, "GET", f"/{bucket}?versions").text
     assert re.findall("<(DeleteMarker|Version)>", listing) == ["DeleteMarker", "Version"] * 2
+    # The SDK for Java gives each entry the bucket's name that it has read so far.
+    only_marker = raw(site, s3, "GET", f"/{bucket}?max-keys=1&versions").text
+    assert only_marker.index("<Name>") < only_marker.index("<DeleteMarker>")
 
     first = s3.list_object_versions(Bucket=bucket, MaxKeys=2)
     s3.delete_object(Bucket=bucket, Key="a", VersionId="null")

@@ -36,7 +36,7 @@ use crate::copy::backup::credentials::{
 use crate::copy::backup::s3::{authority_advice, credentials_advice};
 use crate::copy::backup::store_error::{
     causes, element_text, is_archived, is_bad_sector, is_damage, is_empty_404, is_full, is_missing,
-    is_page_of_proxy, may_pass, root_cause, status_of,
+    is_page_of_proxy, may_pass, of_listing, root_cause, status_of,
 };
 use crate::copy::directory::warn_of_other_owner;
 use crate::terminal::exit_code::ExitCode;
@@ -207,8 +207,7 @@ impl Repository {
                             has_reached_store = true;
                             continue;
                         }
-                        // The listing's 404 must not pass for that of the file.
-                        Err(error) => Error::Generic { store: "S3", source: error.into() },
+                        Err(error) => error,
                     }
                 }
                 Err(error) if self.directory.is_none() && may_pass(&error) => error,
@@ -244,7 +243,8 @@ impl Repository {
 
     /// Asks the store for a short listing.
     async fn probe(&self) -> Result<(), Error> {
-        self.store.list(Some(&"pruned".into())).next().await.transpose().map(drop)
+        let first = self.store.list(Some(&"pruned".into())).next().await;
+        first.transpose().map(drop).map_err(of_listing)
     }
 
     /// Fails unless the store answers a listing, or reports a failure of its own.
@@ -497,8 +497,8 @@ impl Repository {
     /// One attempt to find a file in the listing of its folder.
     async fn listed_size(&self, file: &str) -> Result<Option<u64>, Error> {
         let listed = self.store.list(Some(&folder_of(file).into()));
-        let found = listed.try_filter(|it| ready(it.location.as_ref() == file)).try_next().await?;
-        Ok(found.map(|it| it.size))
+        let found = listed.try_filter(|it| ready(it.location.as_ref() == file)).try_next().await;
+        Ok(found.map_err(of_listing)?.map(|it| it.size))
     }
 
     async fn is_listed(&self, file: &str) -> Result<bool, Error> {

@@ -111,6 +111,14 @@ pub(super) fn is_missing(error: &Error) -> bool {
         && !has_code(error, &["NoSuchBucket"])
 }
 
+/// Keeps a listing's 404 from passing for that of a file.
+pub(super) fn of_listing(error: Error) -> Error {
+    match error {
+        Error::NotFound { .. } => Error::Generic { store: "S3", source: error.into() },
+        error => error,
+    }
+}
+
 /// Whether a 404 has a body that is no S3 error. A proxy answers so while it has no route to the store, or if it has its own error pages.
 pub(super) fn is_page_of_proxy(error: &Error) -> bool {
     body_of_404(error).is_some_and(|body| !body.is_empty() && !body.contains("<Code>"))

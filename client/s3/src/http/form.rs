@@ -212,8 +212,7 @@ fn check_members(policy: &str) -> S3Result<()> {
     Ok(())
 }
 
-/// `s3s` reports an unmet condition as an invalid policy. S3 denies access. S3 also quotes the ETag in a redirect, and gives the
-/// object's whole URL.
+/// `s3s` reports an unmet condition as an invalid policy. S3 denies access. S3 also quotes the ETag, and gives the object's whole URL.
 pub(super) fn correct(mut response: HttpResponse, tracked: &Tracked) -> S3Result<HttpResponse> {
     if let Some(location) = header(response.headers(), "location").and_then(with_quoted_etag) {
         response.headers_mut().insert("location", location);
@@ -230,8 +229,9 @@ pub(super) fn correct(mut response: HttpResponse, tracked: &Tracked) -> S3Result
     {
         let xml = String::from_utf8_lossy(&xml);
         let old = format!("<Location>{}<", element(&xml, "Location").unwrap_or_default());
+        let xml = xml.replacen(&old, &format!("<Location>{}<", url.replace('&', "&amp;")), 1);
         *response.body_mut() =
-            xml.replacen(&old, &format!("<Location>{}<", url.replace('&', "&amp;")), 1).into();
+            xml.replace("<ETag>", "<ETag>\"").replace("</ETag>", "\"</ETag>").into();
     }
     let message =
         str::from_utf8(&xml).ok().and_then(|xml| element(xml, "Message")).unwrap_or_default();

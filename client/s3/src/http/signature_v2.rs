@@ -66,7 +66,8 @@ pub(super) async fn check(
     };
     // boto3 signs a slash after the bucket, but does not send it.
     let path = request.uri.path();
-    let is_only_bucket = bucket.is_none() && path.len() > 1 && path.matches('/').count() == 1;
+    let slashes = percent_decode_str(path).filter(|it| *it == b'/').count();
+    let is_only_bucket = bucket.is_none() && path.len() > 1 && slashes == 1;
     require!(
         is_signed_for(path) || is_only_bucket && is_signed_for(&format!("{path}/")),
         SignatureDoesNotMatch
