@@ -1,6 +1,6 @@
 //! Decodes the *encoded words* of RFC 2047, in which S3 clients send metadata that is not ASCII.
 //!
-//! The decoder of `s3s` ignores the character set, drops plain words, and panics on `=?=`.
+//! The decoder of `s3s` ignores the character set, and drops plain words.
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD as BASE64;

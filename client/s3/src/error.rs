@@ -100,7 +100,7 @@ pub(crate) fn custom(
     error
 }
 
-/// Why a request's body has failed. The types of these errors are private to `s3s`.
+/// Why a request's body has failed.
 pub(crate) fn body_error(message: &str) -> S3Error {
     match message.rsplit(' ').next() {
         Some("Sha256Mismatch") => sha256_mismatch(),

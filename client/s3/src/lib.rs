@@ -1,6 +1,6 @@
 //! The S3 gateway: a stateless HTTP server that translates Amazon S3's calls into requests of the Kvorum client.
 //!
-//! An object is a value, and its headers are tags (`object`). The crate `s3s` routes and parses requests, and checks their signatures.
+//! An object is a value, and its headers are tags (`object`). The crate `s3s` routes and parses requests, and checks V4 signatures.
 //! Unfinished multipart uploads and bucket configurations are keys of the bucket `s3_state`, so any gateway can take any request.
 //!
 //! A request passes through `server` (connections), `http` (the checks that `s3s` leaves out), `access` (rights) and `api` (one function

@@ -60,7 +60,7 @@ pub(crate) const MEMORY_PATIENCE: Duration = Duration::from_secs(30);
 /// The value for [`kvorum_client::Config::spare_pieces`]: four to eight transfers run at full speed.
 pub const SPARE_PIECES: u16 = 16;
 
-/// A POST form or a signed chunk, both of which `s3s` keeps in memory until it has checked them.
+/// A POST form or a signed chunk, both of which stay in memory until they are checked.
 pub(crate) const BUFFERED_BYTES: usize = 16 << 20;
 
 /// The fields before the file of a POST form (S3).

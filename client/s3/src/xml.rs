@@ -28,6 +28,8 @@ const OTHER_FORBIDDEN: [(char, char); 2] = [('\u{fffe}', '\t'), ('\u{ffff}', '\n
 /// The document without CDATA, comments, references, namespaces and blanks between elements.
 pub(crate) fn normalise(bytes: &[u8], root: &Element) -> S3Result<String> {
     let text = str::from_utf8(bytes).map_err(|_| malformed("it is not UTF-8"))?;
+    // Templates often leave a line break before the declaration.
+    let text = text.trim_start_matches(['\u{feff}', ' ', '\t', '\r', '\n']);
     check_encoding(text)?;
     // The parser's time is quadratic in the attributes of one element.
     if text.split('<').any(|it| it.matches(['"', '\'']).count() > limits::KEY_BYTES) {
@@ -61,7 +63,6 @@ fn malformed(cause: impl std::fmt::Display) -> S3Error {
 
 /// The parser ignores the declared encoding. That is harmless only for ASCII.
 fn check_encoding(text: &str) -> S3Result<()> {
-    let text = text.trim_start_matches('\u{feff}');
     let declaration = text.strip_prefix("<?xml").and_then(|rest| rest.split_once("?>"));
     let declared =
         declaration.and_then(|(it, _)| it.split_once("encoding")?.1.split(['"', '\'']).nth(1));
@@ -312,7 +313,7 @@ mod tests {
 
     fn key(spelling: &str) -> Option<String> {
         let document = format!(
-            "\u{feff}<?xml version='1.0'?>\n<Delete><Object><Key>{spelling}</Key></Object> </Delete>"
+            "\u{feff}\n <?xml version='1.0'?>\n<Delete><Object><Key>{spelling}</Key></Object> </Delete>"
         );
         let plain = normalise(document.as_bytes(), &schema::DELETE).ok()?;
         Some(from_xml::<Delete>(plain.as_bytes()).unwrap().objects.remove(0).key)

@@ -1,6 +1,6 @@
 //! Checks and renews the credentials that a service hands out, and marks its failures as its own.
 //!
-//! The library puts credentials into headers, and panics if they do not fit there. It also reports a failed renewal like a failed request
+//! The library puts credentials into headers, and does not name one that cannot be there. It reports a failed renewal like a failed request
 //! to the store, and quotes the service's answer, which may contain a secret. And it uses credentials until this machine's clock says that
 //! they are about to expire, whatever the store says.
 
@@ -30,7 +30,7 @@ const RENEWAL_PAUSE: Duration = Duration::from_secs(20);
 #[error("they contain a character that no header can have")]
 struct UnusableCredentials;
 
-/// The longest name of a role, or token of a metadata service. The library panics if a URL gets much longer.
+/// The longest name of a role, or token of a metadata service. A much longer one does not fit into a URL.
 pub(super) const WORD_BYTES: usize = 8_192;
 
 /// The longest web identity token that Amazon accepts. It fits into a URL even if every byte is escaped.

@@ -171,7 +171,7 @@ async fn with_quotable_body(
     Ok(HttpResponse::from_parts(parts, text.into_bytes().into()))
 }
 
-/// Checks a metadata service's token or role name. The library puts it into a header or a URL, and panics if it does not fit there.
+/// Checks a metadata service's token or role name. The library puts it into a header or a URL, where not every text fits.
 async fn with_one_word(response: HttpResponse) -> Result<HttpResponse, HttpError> {
     let (mut parts, body) = response.into_parts();
     let word = body.bytes().await?.trim_ascii().to_vec();

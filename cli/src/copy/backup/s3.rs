@@ -240,10 +240,6 @@ async fn open_at(endpoint: &str, name: &str, (bucket, path): (&str, &str)) -> Ou
         builder = builder
             .with_config(AmazonS3ConfigKey::Client(ClientConfigKey::NoSystemCertificates), "true");
     }
-    if excludes_all_proxies() {
-        // The library applies `*` only to host names.
-        builder = without_proxy(builder);
-    }
     let unusable = |error| unusable(name, &error);
     let path = Path::parse(path).map_err(|error| unusable(error.into()))?;
     let repository_in = |store: AmazonS3| {
@@ -293,7 +289,7 @@ fn is_time(variable: &str) -> bool {
 
 /// A proxy that no request uses replaces those of the environment.
 fn without_proxy(builder: AmazonS3Builder) -> AmazonS3Builder {
-    builder.with_proxy_url(UNUSED_PROXY).with_proxy_excludes("*,0.0.0.0/0,::/0")
+    builder.with_proxy_url(UNUSED_PROXY).with_proxy_excludes("*")
 }
 
 /// Lets a mistyped address of the store or of the credentials' source fail within seconds. A service that answers with an error of its
@@ -317,8 +313,8 @@ async fn check_services(
 /// The library's errors mention neither a proxy nor a redirect that it has followed.
 fn advise_on_route(failure: Failure, endpoint: &str) -> Failure {
     let is_intercepted = |store| Matcher::from_env().intercept(&store).is_some();
-    let uses_proxy = is_set(&"AWS_PROXY_URL")
-        || !excludes_all_proxies() && endpoint.parse::<hyper::Uri>().is_ok_and(is_intercepted);
+    let uses_proxy =
+        is_set(&"AWS_PROXY_URL") || endpoint.parse::<hyper::Uri>().is_ok_and(is_intercepted);
     if failure.code() == ExitCode::Unavailable && uses_proxy {
         failure.advise("The request has gone to the proxy in AWS_PROXY_URL, HTTPS_PROXY, HTTP_PROXY or ALL_PROXY. Check that proxy too.")
     } else if failure.message().contains("AccessDenied") {
@@ -360,7 +356,7 @@ fn check_proxies(endpoint: &str) -> Outcome<()> {
         true => ["HTTP_PROXY", "http_proxy", "ALL_PROXY", "all_proxy"],
         false => ["HTTPS_PROXY", "https_proxy", "ALL_PROXY", "all_proxy"],
     };
-    let is_excluded = excludes_all_proxies() || !is_used(UNUSED_PROXY, &hosts_without_proxy());
+    let is_excluded = !is_used(UNUSED_PROXY, &hosts_without_proxy());
     let is_ignored =
         names.iter().any(is_set) && !is_excluded && Matcher::from_env().intercept(&store).is_none();
     // An empty variable hides its twin in lower case.
@@ -372,10 +368,6 @@ fn check_proxies(endpoint: &str) -> Outcome<()> {
 
 fn hosts_without_proxy() -> String {
     variable("NO_PROXY").or(variable("no_proxy")).unwrap_or_default()
-}
-
-fn excludes_all_proxies() -> bool {
-    hosts_without_proxy().split(',').any(|it| it.trim() == "*") && !is_set(&"AWS_PROXY_URL")
 }
 
 /// The library pastes the bucket into each URL, where a `?` or `#` would cut off the file's path. Ceph writes `TENANT:BUCKET`.

@@ -1,4 +1,4 @@
-//! Bounds the chunks of an `aws-chunked` body, each of which `s3s` keeps in memory whole.
+//! Bounds the chunks of an `aws-chunked` body, so that a request can reserve the memory for one.
 //!
 //! Unsigned chunks are split as they arrive. Signed ones cannot be split, so a large one is refused.
 

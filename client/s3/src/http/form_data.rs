@@ -193,7 +193,7 @@ fn split_unquoted(text: &str) -> Option<(String, &str)> {
 }
 
 /// The value up to the closing quote, and the rest. Go and curl write a quote as `\"`, but browsers do not escape a backslash, which may
-/// come last.
+/// come last. Some libraries do not escape a quote at all.
 fn split_quoted(mut rest: &str) -> Option<(String, &str)> {
     let mut value = String::new();
     loop {
@@ -202,6 +202,9 @@ fn split_quoted(mut rest: &str) -> Option<(String, &str)> {
             after.trim_start().is_empty() || after.starts_with(';') && !after.contains('"');
         match before.strip_suffix('\\') {
             Some(before) if !ends_parameter => value.extend([before, "\""]),
+            None if !ends_parameter && !after.trim_start().starts_with(';') => {
+                value.extend([before, "\""]);
+            }
             _ => return Some((value + before, after)),
         }
         rest = after;
@@ -236,6 +239,7 @@ mod tests {
         assert_eq!(name(r#""a \"b\"""#), r#"a "b""#);
         assert_eq!(name(r#""5\"; disk.txt""#), r#"5"; disk.txt"#);
         assert_eq!(name(r#""folder\""#), r"folder\");
+        assert_eq!(name(r#""12" pizza "b"""#), r#"12" pizza "b""#);
     }
 
     #[test]

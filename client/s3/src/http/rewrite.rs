@@ -151,7 +151,7 @@ async fn rewrite_document(
     let document = if bytes.is_empty() { String::new() } else { xml::normalise(&bytes, root)? };
     let mut progress = tracked.lock();
     progress.is_read = true;
-    // `s3s` does not know this element of CreateBucket. In the rewritten document, every `<` begins a tag.
+    // CreateBucket stores its tags as PutBucketTagging does. In the rewritten document, every `<` begins a tag.
     let tags = document.split_once("<Tags>").and_then(|(_, rest)| rest.split_once("</Tags>"));
     progress.bucket_tags =
         tags.map(|(tags, _)| format!("<Tagging><TagSet>{tags}</TagSet></Tagging>"));

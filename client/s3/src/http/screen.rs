@@ -31,7 +31,7 @@ const NOT_IMPLEMENTED: [(&str, &[&str]); 14] = [
     ("security-token", &[""]),
 ];
 
-/// Amazon's subresources that `s3s` does not know.
+/// Amazon's subresources that `s3s` ignores in a HEAD, or on another kind of path.
 const UNKNOWN_SUBRESOURCES: [&str; 3] = ["abac", "annotation", "metadataConfiguration"];
 
 /// `s3s` reads only the first digits of these, so that `5MB` would be 5.
@@ -287,7 +287,7 @@ fn check_signed(headers: &HeaderMap, signed: &str) -> S3Result<()> {
             "The header {name} is not signed."
         );
     }
-    // `s3s` leaves these out of the signature: a value that is not UTF-8, and Unicode's blanks around a value.
+    // A signature would not cover these: a value that is not UTF-8, and Unicode's blanks around a value.
     for (name, value) in headers.iter().filter(|(name, _)| is_signed(name.as_str())) {
         require!(
             str::from_utf8(value.as_bytes()).is_ok_and(|it| it.trim() == it.trim_ascii()),
