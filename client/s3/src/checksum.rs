@@ -79,13 +79,15 @@ impl Checksum {
         format!("{}:{}", self.algorithm.name(), self.value)
     }
 
-    /// A native client can store any text, but a checksum is sent as a header.
     pub(crate) fn parse(text: &str) -> Option<Checksum> {
         let (name, value) = text.split_once(':')?;
-        if !value.bytes().all(|it| it.is_ascii_alphanumeric() || b"+/=-".contains(&it)) {
-            return None;
-        }
-        Some(Checksum { algorithm: Algorithm::named(name).ok()?, value: value.to_owned() })
+        Checksum::stored(Algorithm::named(name).ok()?, value)
+    }
+
+    /// A native client can store any text, but a checksum must fit into a header.
+    pub(crate) fn stored(algorithm: Algorithm, value: &str) -> Option<Checksum> {
+        let fits = value.bytes().all(|it| it.is_ascii_graphic());
+        fits.then(|| Checksum { algorithm, value: value.to_owned() })
     }
 
     pub(crate) fn kind(&self) -> ChecksumType {

@@ -162,7 +162,7 @@ pub(crate) fn parts(value: &GetValue) -> S3Result<Vec<(u64, Option<Checksum>)>> 
     let mut parts = Vec::new();
     for size in sizes {
         let checksum = match (algorithm, sums.next()) {
-            (Some(algorithm), Some(sum)) => Some(Checksum { algorithm, value: sum.into() }),
+            (Some(algorithm), Some(sum)) => Checksum::stored(algorithm, sum),
             _ => None,
         };
         parts.push((size, checksum));
