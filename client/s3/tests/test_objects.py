@@ -368,3 +368,12 @@ def test_a_put_takes_many_small_entries_of_metadata(site, s3, bucket):
     s3.put_object(Bucket=bucket, Key="key", Metadata={f"m{number}": "x" for number in range(200)})
     # Python's HTTP client would refuse an answer with that many headers.
     assert b"m199" in site.kv("export", "--bucket", bucket)
+
+
+def test_an_upload_keeps_the_checksum_type_that_it_was_created_with(s3, at):
+    kind = {"ChecksumAlgorithm": "CRC32", "ChecksumType": "FULL_OBJECT"}
+    upload = at | {"UploadId": s3.create_multipart_upload(**at, **kind)["UploadId"]}
+    part = s3.upload_part(**upload, PartNumber=1, Body=b"bytes", ChecksumAlgorithm="CRC32")
+    s3.complete_multipart_upload(**upload, MultipartUpload={"Parts": [{"PartNumber": 1, "ETag": part["ETag"]}]})
+    head = s3.head_object(**at, ChecksumMode="ENABLED")
+    assert (head["ChecksumType"], head["ChecksumCRC32"]) == ("FULL_OBJECT", part["ChecksumCRC32"])
