@@ -36,7 +36,8 @@ pub(crate) fn normalise(bytes: &[u8], root: &Element) -> S3Result<String> {
         return Err(malformed("an element has too many quotes"));
     }
     check_namespaces(text)?;
-    let text = resolve_control_references(text);
+    let text = normalise_line_ends(text);
+    let text = resolve_control_references(&text);
     let (text, controls) = hide_controls(&text);
     let options = ParsingOptions { nodes_limit: limits::XML_NODES, ..ParsingOptions::default() };
     let document = Document::parse_with_options(&text, options).map_err(malformed)?;
@@ -86,6 +87,14 @@ fn check_namespaces(text: &str) -> S3Result<()> {
         }
     }
     Ok(())
+}
+
+/// XML reads every line end as a line feed (section 2.11 of its specification). The parser omits that beside a reference.
+fn normalise_line_ends(text: &str) -> Cow<'_, str> {
+    if !text.contains('\r') {
+        return text.into();
+    }
+    text.replace("\r\n", "\n").replace('\r', "\n").into()
 }
 
 /// Listings write a key's control characters as references, which the parser refuses. In CDATA the same text would be no reference.
@@ -335,6 +344,8 @@ mod tests {
             (" a<!-- b -->c ", " ac "),
             ("&amp;lt;&quot;&apos;", "&lt;\"'"),
             ("a&#13;\nb\t", "a\r\nb\t"),
+            ("a\rb\r\nc", "a\nb\nc"),
+            ("a\r&#98;\r\n&amp;\r", "a\nb\n&\n"),
             ("a\u{1}\u{1f}", "a\u{1}\u{1f}"),
             ("\u{fdd1}", "\u{fdd1}"),
             ("\u{fffe}&#xFFFF;\t", "\u{fffe}\u{ffff}\t"),
