@@ -348,6 +348,17 @@ def test_a_prune_removes_the_files_of_an_unfinished_backup_only_on_request(site,
     site.kv("backup", "verify", "s3://backups/kv/1")
 
 
+@pytest.mark.parametrize(("options", "exits"), [([], 0), (["--full", "--no-reuse"], 7)])
+def test_a_backup_notices_a_prune_just_before_its_manifest(site, store, options, exits):
+    def prune_first(method, path):
+        if method == "PUT" and path.endswith("/manifests/1"):
+            site.kv("backup", "prune", "s3://backups/kv", "--keep-full", 1, "--unfinished")
+
+    store.fault = prune_first
+    site.kv("backup", "create", "s3://backups/kv", *options, exits=exits)
+    site.kv("backup", "verify", "s3://backups/kv", "--backup", "latest", exits=exits)
+
+
 @pytest.mark.parametrize("answer", [(400, EXPIRED_TOKEN), (403, b"<Error><Code>InvalidAccessKeyId</Code></Error>")])
 def test_a_refused_renewal_of_credentials_is_not_blamed_on_the_store(site, store, monkeypatch, tmp_path, answer):
     use_credential_service(site, store, monkeypatch, tmp_path, lambda: (401 if store.files else 200, "token"))

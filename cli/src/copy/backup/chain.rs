@@ -326,6 +326,14 @@ impl Chain {
         self.check_present(&needed, &present).await
     }
 
+    /// Checks that the needed files in the folder of this backup exist.
+    pub(super) async fn check_files_in(&self, number: u64) -> Outcome<()> {
+        let mut needed = self.needed_files().await?;
+        needed.retain(|file| backup_of(file) == Some(number));
+        let present = self.repository.list(&number.to_string()).await?;
+        self.check_present(&needed, &present).await.map(drop)
+    }
+
     /// This bucket in the newest backup, unless it has been deleted and created again since.
     pub(super) fn same_bucket(&self, bucket: &Bucket) -> Option<&SavedBucket> {
         // Before the catalog, only `consensus` buckets recorded their creation, and all have the generation 0.

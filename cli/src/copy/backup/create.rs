@@ -176,6 +176,7 @@ async fn attempt(
     };
     let manifest = unless_overtaken(&repository, number, measured(manifest, chain).await).await?;
     commit(&repository, &manifest, output).await?;
+    let manifest = check_committed(&repository, manifest).await?;
     warn_of_same_cluster(client, &options.location, number, output).await;
     report(&manifest, worst, progress, output)
 }
@@ -395,6 +396,15 @@ async fn commit(repository: &Repository, manifest: &Manifest, output: Output) ->
         ));
     }
     Ok(())
+}
+
+/// A `prune --unfinished` removes files until it sees the manifest. It looks for that once more at its end, and this looks for the files
+/// once more. So at least one of the two commands notices the other.
+async fn check_committed(repository: &Repository, manifest: Manifest) -> Outcome<Manifest> {
+    let number = manifest.number;
+    let mut alone = Chain { repository: repository.clone(), manifests: vec![manifest] };
+    repository.unless_pruned(number, alone.check_files_in(number).await).await?;
+    Ok(alone.manifests.swap_remove(0))
 }
 
 /// The backup that is being written.

@@ -201,7 +201,7 @@ async fn unfinished_files(
     Ok(BTreeMap::new())
 }
 
-/// If the backup is running after all, it notices the removal when it checks its files, just before it writes its manifest.
+/// If the backup is running after all, it notices the removal: it checks its files before and after it writes its manifest.
 async fn remove_unfinished(
     repository: &Repository,
     number: u64,
