@@ -8,10 +8,12 @@ import shutil
 import signal
 import threading
 import urllib.request
+from compression import zstd
 
 from harness import EVERYTHING, KV, MIB, Site, client, until
 
 import kvorum
+from kvorum.blake3 import hash16
 
 SEED = int(os.environ.get("SEED", "1"))
 
@@ -255,3 +257,24 @@ class Writers(contextlib.AbstractContextManager):
         self.stop.set()
         for thread in self.threads:
             thread.join()
+
+
+@contextlib.contextmanager
+def paused(process, condition):
+    """Stops a process as soon as the condition holds. It must not have ended by then."""
+    while not condition():
+        assert process.poll() is None
+    process.send_signal(signal.SIGSTOP)
+    try:
+        yield
+    finally:
+        process.send_signal(signal.SIGCONT)
+
+
+def remove_disks(file):
+    """Makes a manifest like one of release 2c35ca4."""
+    old_frame, checksum_header = file.read_bytes()[:-24], file.read_bytes()[-24:-16]
+    manifest = json.loads(zstd.decompress(old_frame))
+    del manifest["disks"]
+    frame = zstd.compress(json.dumps(manifest).encode())
+    file.write_bytes(frame + checksum_header + hash16(frame))
