@@ -23,12 +23,14 @@ use crate::terminal::wait;
 use crate::version;
 
 mod help;
+mod missing_value;
 
 pub(crate) fn main() -> ExitCode {
-    let matches = help::grouped(Arguments::command()).try_get_matches();
-    let arguments = match matches.and_then(|matches| Arguments::from_arg_matches(&matches)) {
+    let words: Vec<String> =
+        std::env::args_os().skip(1).map(|word| word.to_string_lossy().into_owned()).collect();
+    let arguments = match parse(&words) {
         Ok(arguments) => arguments,
-        Err(answer) => return explain(&answer),
+        Err(answer) => return explain(&answer, &words),
     };
     let output = arguments.global.output();
     match run(arguments.verb, output) {
@@ -41,8 +43,16 @@ pub(crate) fn main() -> ExitCode {
     }
 }
 
+/// Parses the command line, of which `words` are the arguments as text.
+fn parse(words: &[String]) -> Result<Arguments, clap::Error> {
+    let mut command = help::grouped(Arguments::command());
+    let matches = command.try_get_matches_from_mut(std::env::args_os())?;
+    missing_value::check(&command, &matches, words)?;
+    Arguments::from_arg_matches(&matches)
+}
+
 /// Prints a clap error, which is the help, the version or a usage error, and returns the exit code.
-fn explain(answer: &clap::Error) -> ExitCode {
+fn explain(answer: &clap::Error, words: &[String]) -> ExitCode {
     if !answer.use_stderr() {
         // Standard output may be a closed pipe.
         let _ = answer.print();
@@ -50,9 +60,7 @@ fn explain(answer: &clap::Error) -> ExitCode {
     }
     let said = answer.render().to_string();
     let output = |format| Output::new(format, ColorChoice::Never, false);
-    let words: Vec<String> =
-        std::env::args_os().skip(1).map(|word| word.to_string_lossy().into_owned()).collect();
-    let advice = help::advice(&words).filter(|_| answer.kind() == ErrorKind::InvalidSubcommand);
+    let advice = help::advice(words).filter(|_| answer.kind() == ErrorKind::InvalidSubcommand);
     if words.iter().any(|word| word == "--json") {
         let failure = Failure::usage(said.trim_end()).advise_all(advice);
         output(Format::Json).failure(&failure);
