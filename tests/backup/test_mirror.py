@@ -1187,6 +1187,27 @@ def test_the_first_run_after_an_upgrade_keeps_the_keys_that_the_source_lacks(clu
     assert east.doc("mirror", *to, "--once")["deleted"] == 1
 
 
+def test_a_key_that_is_kept_after_an_upgrade_stays_kept_until_it_is_restored(cluster):
+    east, west = cluster(1), cluster(1)
+    mirror = "mirror", *west.as_target(), "--once"
+    east.load("default", ["cart", "note", "first", "second", "third"])
+    east.kv(*mirror)
+    west.kv("backup", "create", "repo")
+    forget_disks(east)
+    east.kv("delete", "cart", "note")
+    east.kv(*mirror, exits=7)
+    east.kv("put", "cart", "after the loss")
+    east.kv(*mirror, exits=7)
+    assert west.kv("get", "cart") == b"v"
+
+    east.kv("restore", west.dir / "repo", "--prefix", "cart", "--existing", "replace")
+    east.kv(*mirror, exits=7)
+    east.kv("put", "cart", "after the restore")
+    east.kv(*mirror, exits=7)
+    assert west.kv("get", "cart") == b"after the restore"
+    assert west.kv("get", "note") == b"v"
+
+
 def test_the_first_run_after_an_upgrade_keeps_settings_that_differ(cluster):
     east, west = cluster(1), cluster(1)
     to = west.as_target()
@@ -1350,8 +1371,9 @@ def test_a_mirror_that_ran_during_an_upgrade_keeps_the_keys_that_the_source_lack
     assert "is_partial" not in complete
     # The mirror saves this while a node of an earlier release reports no disk.
     file.write_text(json.dumps(complete | {"is_partial": True}))
+    east.kv("backup", "create", "repo")
     east.kv("delete", "a")
     east.kv("mirror", *to, "--once", exits=7)
-    east.kv("put", "a", "back")
+    east.kv("restore", "repo", "--existing", "keep")
     east.kv("mirror", *to, "--once")
     assert json.loads(file.read_text()) == complete

@@ -22,6 +22,7 @@ use crate::copy::disks::{Disks, Loss};
 use crate::copy::mirror::Mirror;
 use crate::copy::mirror::configuration::TargetConfiguration;
 use crate::copy::mirror::created::CreatedKeys;
+use crate::copy::mirror::kept::KeptKeys;
 use crate::copy::mirror::losses::LossGuard;
 use crate::copy::mirror::nodes::Nodes;
 use crate::copy::mirror::state::Pair;
@@ -66,6 +67,7 @@ pub(super) struct BucketMirror {
     pub(super) configuration: Arc<TargetConfiguration>,
     pub(super) source_bucket: Bucket,
     pub(super) created: CreatedKeys,
+    pub(super) kept: KeptKeys,
     large_copies: Semaphore,
     marks: Mutex<Marks>,
     /// When a scan was last repeated, by the clock of `changes`.
@@ -94,7 +96,7 @@ pub(super) struct Marks {
     pub(super) suspects_earlier_loss: bool,
     /// When the last scan began that has compared the keys that both clusters have, in this run or an earlier one.
     pub(super) compared_ms: u64,
-    /// A scan is complete, and the status names all keys that it has kept.
+    /// A scan of this run is complete, so it has found every key that must be kept.
     pub(super) knows_kept_keys: bool,
 }
 
@@ -148,6 +150,7 @@ impl BucketMirror {
             copier,
             changes,
             created: CreatedKeys::new(pairs.with_extension("created")),
+            kept: KeptKeys::open(pairs.with_extension("kept"))?,
             pairs,
             overwrite: options.overwrite,
             only_compares,
@@ -388,6 +391,7 @@ impl BucketMirror {
         let mut copied = Copied::default();
         let mut writes = Vec::new();
         let mut digests = Vec::new();
+        let mut suspected = Vec::new();
         let mut failed = Vec::new();
         let read_at = Instant::now();
         for (key, states) in keys.into_iter().zip(ours.into_iter().zip(theirs)) {
@@ -397,6 +401,7 @@ impl BucketMirror {
                     self.finish(&key, None);
                     copied.equal.push((key, digests));
                 }
+                Ok(Step::Keep(lost @ Lost::Earlier(_))) => suspected.push((key, lost)),
                 Ok(Step::Keep(lost)) => self.finish(&key, Some(lost)),
                 Ok(Step::LeaveToScan) => {
                     // The running scan may have passed the key before its deletion.
@@ -411,6 +416,7 @@ impl BucketMirror {
                 Err(failure) => failed.push((key, failure)),
             }
         }
+        failed.extend(self.keep_suspected(suspected));
         if let Err(failure) = self.note_created(&writes) {
             failed.extend(writes.drain(..).map(|it| (it.entry.key, failure.clone())));
         }
@@ -431,12 +437,7 @@ impl BucketMirror {
                     continue;
                 }
             };
-            match done {
-                Done::Written if digest == ABSENT => self.status.count(|it| &mut it.deleted),
-                Done::Written => self.status.count(|it| &mut it.written),
-                Done::Unchanged | Done::Expired => self.status.count(|it| &mut it.unchanged),
-                Done::Kept => {}
-            }
+            self.count_write(done, digest);
             self.finish(&entry.key, self.name_lost(&entry, &lost));
             if lost.is_empty() {
                 copied.written.push((entry, digest));
@@ -449,6 +450,27 @@ impl BucketMirror {
             }
         }
         copied
+    }
+
+    /// Finishes the keys that may show an earlier loss, once they are saved as kept. Returns them if that fails.
+    fn keep_suspected(&self, suspected: Vec<(Key, Lost)>) -> Vec<(Key, Failure)> {
+        if let Err(failure) = self.kept.add(suspected.iter().map(|(key, _)| key)) {
+            return Vec::from_iter(suspected.into_iter().map(|(key, _)| (key, failure.clone())));
+        }
+        for (key, lost) in suspected {
+            self.finish(&key, Some(lost));
+        }
+        Vec::new()
+    }
+
+    /// `digest` is the key's in the source.
+    fn count_write(&self, done: Done, digest: u128) {
+        match done {
+            Done::Written if digest == ABSENT => self.status.count(|it| &mut it.deleted),
+            Done::Written => self.status.count(|it| &mut it.written),
+            Done::Unchanged | Done::Expired => self.status.count(|it| &mut it.unchanged),
+            Done::Kept => {}
+        }
     }
 
     /// Replaces the nodes' refusal of a version. A key may be read before the mirror has seen that its bucket has got versioning.
@@ -587,6 +609,7 @@ impl BucketMirror {
         // A copy that could not be replaced still compares as equal, so the next read must know of its damage too.
         if is_complete {
             marks.damaged.remove(key);
+            self.kept.remove(key);
         }
         self.changes.queue().finish(key, true);
     }

@@ -3,25 +3,18 @@
 //! Reported keys are copied at once. An application that fills an emptied source would thereby make the deletes of all old keys look like
 //! a minority, to the running scan or to that of a later run. So the guard also counts without these keys.
 //!
-//! The file has eight bytes of each key's hash. It is synced before the keys are written, and removed when a scan has passed the guard.
+//! The file has the keys' [hashes](super::key_hashes). It is synced before the keys are written, and removed when a scan has passed the guard.
 
 use std::collections::BTreeSet;
-use std::fs::File;
-use std::io::{self, Read, Seek, SeekFrom, Write};
-use std::os::unix::fs::OpenOptionsExt;
+use std::io;
 use std::path::PathBuf;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-use kvorum_protocol::{ContentHash, Key};
+use kvorum_protocol::Key;
 
+use crate::copy::mirror::key_hashes::{self, KeyHash, hash_of};
 use crate::copy::mirror::state::remove_if_present;
-use crate::terminal::failure::{Failure, Outcome};
-
-type KeyHash = [u8; 8];
-
-fn hash_of(key: &Key) -> KeyHash {
-    *ContentHash::of_piece(key.as_bytes()).0.first_chunk().expect("a hash has 16 bytes")
-}
+use crate::terminal::failure::Outcome;
 
 pub(super) struct CreatedKeys {
     path: PathBuf,
@@ -44,21 +37,7 @@ impl CreatedKeys {
         if keys.is_empty() || *has_passed && !is_scan_due {
             return Ok(());
         }
-        let hashes = Vec::from_iter(keys.iter().flat_map(|key| hash_of(key)));
-        self.append(&hashes).map_err(|error| Failure::file("write", &self.path, &error))
-    }
-
-    fn append(&self, hashes: &[u8]) -> io::Result<()> {
-        let mut file = File::options().append(true).create(true).mode(0o660).open(&self.path)?;
-        let length = file.metadata()?.len();
-        // A full disk may have cut the last hash short.
-        file.set_len(length - length % size_of::<KeyHash>() as u64)?;
-        file.write_all(hashes)?;
-        file.sync_data()?;
-        if length == 0 {
-            File::open(self.path.with_file_name("."))?.sync_all()?;
-        }
-        Ok(())
+        key_hashes::append(&self.path, &Vec::from_iter(keys.iter().copied().map(hash_of)))
     }
 
     pub(super) fn begin_scan(&self) {
@@ -75,15 +54,8 @@ impl CreatedKeys {
     /// Adds the keys that were saved since the previous call.
     pub(super) fn read_into(&self, set: &mut CreatedSet) -> io::Result<()> {
         let _lock = self.has_passed();
-        let mut file = match File::open(&self.path) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
-            opened => opened?,
-        };
-        let mut bytes = Vec::new();
-        file.seek(SeekFrom::Start(set.read_bytes))?;
-        file.read_to_end(&mut bytes)?;
-        let (hashes, _) = bytes.as_chunks();
-        set.read_bytes += size_of_val(hashes) as u64;
+        let hashes = key_hashes::read(&self.path, set.read)?;
+        set.read += hashes.len();
         set.hashes.extend(hashes);
         Ok(())
     }
@@ -93,7 +65,8 @@ impl CreatedKeys {
 #[derive(Default)]
 pub(super) struct CreatedSet {
     hashes: BTreeSet<KeyHash>,
-    read_bytes: u64,
+    /// The number of hashes that were read from the file.
+    read: usize,
 }
 
 impl CreatedSet {
@@ -104,6 +77,9 @@ impl CreatedSet {
 
 #[cfg(test)]
 mod tests {
+    use std::fs::File;
+    use std::io::Write;
+
     use super::*;
 
     #[test]

@@ -37,11 +37,15 @@ impl BucketMirror {
         if times.are_older_than(&copied_times) {
             return true;
         }
-        let is_kept = self.status.keeps_key(&self.source.bucket, &entry.key);
+        if !is_lasting(&copy.versions, self.copier.target.range.client.time_ms()) {
+            return false;
+        }
+        if self.kept.contains(&entry.key) {
+            return true;
+        }
         let marks = self.marks();
-        let is_new_change =
-            marks.knows_kept_keys && !is_kept && !marks.scanned.contains(&entry.key);
-        if is_new_change || !is_lasting(&copy.versions, self.copier.target.range.client.time_ms()) {
+        let is_new_change = marks.knows_kept_keys && !marks.scanned.contains(&entry.key);
+        if is_new_change {
             return false;
         }
         let versioning = self.source_bucket.settings.versioning();
@@ -51,7 +55,8 @@ impl BucketMirror {
 
     /// Call this after a complete scan that began with these disks.
     pub(super) fn judge_earlier_loss(&self, disks: &Disks, has_kept_keys: bool) -> Outcome<()> {
-        self.marks().knows_kept_keys = self.status.names_all_keys(&self.source.bucket);
+        self.kept.save(has_kept_keys)?;
+        self.marks().knows_kept_keys = true;
         if self.marks().suspects_earlier_loss && !has_kept_keys {
             self.guard.rule_out_missed_loss(disks)?;
             self.suspect_earlier_loss(disks)?;

@@ -4,7 +4,8 @@
 //! of the target that were read as equal. A damaged pair matches nothing, so it only causes a read. `BUCKET.generation` has the generation of the
 //! source's bucket that the target's is a copy of, and `BUCKET.target` that of the copy. `BUCKET.disks` has the ids of the source's disks
 //! that have the bucket's keys, and `BUCKET.catalog-disks` of those that have its settings. `BUCKET.target-disks` has the target's.
-//! `BUCKET.created` has the keys that were [created](super::created) in the target before a scan had counted its deletes.
+//! `BUCKET.created` has the keys that were [created](super::created) in the target before a scan had counted its deletes, and
+//! `BUCKET.kept` those that it [keeps](super::kept) after an upgrade.
 //! `BUCKET.absent` exists once the operator has accepted that the source may have lost the bucket, and `BUCKET.doubt` while it may have lost an
 //! S3 configuration that the mirror could not read.
 
@@ -209,7 +210,7 @@ impl State {
         if self.knows(bucket) {
             Complete::default().save(&self.disks(bucket)?)?;
         }
-        for extension in ["target-disks", "absent", "doubt", "catalog-disks"] {
+        for extension in ["target-disks", "kept", "absent", "doubt", "catalog-disks"] {
             remove_if_present(&self.path(bucket).with_extension(extension))?;
         }
         Ok(())
@@ -258,7 +259,7 @@ pub(super) fn age_ms(pairs: &Path) -> Outcome<u64> {
 
 /// The files that have the extension of a bucket's state.
 fn bucket_files(directory: &Path) -> io::Result<Vec<PathBuf>> {
-    const EXTENSIONS: [&str; 10] = [
+    const EXTENSIONS: [&str; 11] = [
         "pairs",
         "new",
         "generation",
@@ -267,6 +268,7 @@ fn bucket_files(directory: &Path) -> io::Result<Vec<PathBuf>> {
         "catalog-disks",
         "target-disks",
         "created",
+        "kept",
         "absent",
         "doubt",
     ];

@@ -315,18 +315,6 @@ impl Status {
         self.progress().lost.get(&bucket.plain()).is_some_and(Losses::keeps_keys)
     }
 
-    /// Like [`Status::keeps_keys`], for one of the keys that are named.
-    pub(super) fn keeps_key(&self, bucket: &BucketName, key: &Key) -> bool {
-        let progress = self.progress();
-        let lost = progress.lost.get(&bucket.plain()).and_then(|it| it.keys.get(key));
-        lost.is_some_and(Lost::is_kept)
-    }
-
-    /// Whether no key of this bucket that differs is merely counted.
-    pub(super) fn names_all_keys(&self, bucket: &BucketName) -> bool {
-        self.progress().lost.get(&bucket.plain()).is_none_or(|it| it.further_keys == 0)
-    }
-
     /// Whether the mirror has warned that it does not copy this bucket.
     pub(super) fn has_skipped(&self, bucket: &BucketName) -> bool {
         self.progress().lost.get(bucket).is_some_and(Losses::is_skipped)
