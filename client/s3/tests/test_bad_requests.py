@@ -257,6 +257,14 @@ def test_a_v2_url_cannot_hide_its_version(site, s3, at):
     assert [end(begin(it, {}, 0, "GET")) for it in (url, hidden)] == [200, "InvalidArgument"]
 
 
+def test_blanks_that_a_v2_signature_does_not_cover_have_no_effect(site, s3, at):
+    v2 = client(s3.meta.endpoint_url, site.key, signature_version="s3")
+    url = v2.generate_presigned_url("put_object", at | {"Tagging": "class=temp"})
+    assert end(begin(url.replace("temp", "temp%C2%A0"), {}, 1), b"x") == "InvalidArgument"
+    assert end(begin(url.replace("temp", "temp%20"), {}, 1), b"x") == 200
+    assert s3.get_object_tagging(**at)["TagSet"] == [{"Key": "class", "Value": "temp"}]
+
+
 def test_a_put_that_is_not_presigned_takes_no_headers_in_its_query(site, s3, at):
     url = f"{s3.meta.endpoint_url}/{at['Bucket']}/{at['Key']}?x-amz-object-lock-mode=COMPLIANCE"
     assert end(begin(url, signed(site, url, {}), 1), b"x") == "InvalidArgument"

@@ -287,7 +287,14 @@ fn check_signed(headers: &HeaderMap, signed: &str) -> S3Result<()> {
             "The header {name} is not signed."
         );
     }
-    // A signature would not cover these: a value that is not UTF-8, and Unicode's blanks around a value.
+    check_signed_values(headers, is_signed)
+}
+
+/// A signature would not cover these: a value that is not UTF-8, and Unicode's blanks around a value.
+pub(super) fn check_signed_values(
+    headers: &HeaderMap,
+    is_signed: impl Fn(&str) -> bool,
+) -> S3Result<()> {
     for (name, value) in headers.iter().filter(|(name, _)| is_signed(name.as_str())) {
         require!(
             str::from_utf8(value.as_bytes()).is_ok_and(|it| it.trim() == it.trim_ascii()),
@@ -317,6 +324,7 @@ fn check_date(date: Option<&str>) -> S3Result<()> {
 
 /// Some SDKs move a presigned request's headers into its query.
 fn add_query_headers(query: &Query<'_>, headers: &mut HeaderMap) -> S3Result<()> {
+    let is_v2 = query.contains_key("Signature");
     let has_algorithm = query.keys().any(|it| it.eq_ignore_ascii_case(SDK_ALGORITHM));
     for (name, value) in query {
         let lowercase = name.to_ascii_lowercase();
@@ -325,7 +333,7 @@ fn add_query_headers(query: &Query<'_>, headers: &mut HeaderMap) -> S3Result<()>
         // A V2 signature covers these two only as headers, and its `Expires` is its own.
         let is_only_of_v4 = is_only_type || lowercase == "content-md5" || lowercase == "expires";
         let is_header = match is_only_of_v4 {
-            true => !query.contains_key("Signature"),
+            true => !is_v2,
             false => {
                 lowercase.starts_with("x-amz-") || object::CONTENT_HEADERS.contains(&&*lowercase)
             }
@@ -338,6 +346,8 @@ fn add_query_headers(query: &Query<'_>, headers: &mut HeaderMap) -> S3Result<()>
         {
             continue;
         }
+        // V2 signs the value as a header, which has no blanks around it.
+        let value = if is_v2 { value.trim_ascii() } else { value };
         let parsed =
             HeaderName::try_from(&**name).ok().zip(HeaderValue::from_bytes(value.as_bytes()).ok());
         let (name, value) = parsed.ok_or_else(|| {
