@@ -348,10 +348,21 @@ def test_a_prune_removes_the_files_of_an_unfinished_backup_only_on_request(site,
     site.kv("backup", "verify", "s3://backups/kv/1")
 
 
+def test_a_prune_notices_that_accepted_deletes_remove_nothing(site, store):
+    for _ in range(2):
+        site.kv("backup", "create", "s3://backups/kv", "--full")
+    prune = KV, "backup", "prune", "s3://backups/kv", "--keep-full", 1
+    store.delete_answers = [(204, b"")] * 100
+    assert b"still has the file" in site.run(*prune, exits=3).stderr
+    store.delete_answers = []
+    site.run(*prune)
+    assert not [path for path in store.files if "kv/1/" in path]
+
+
 @pytest.mark.parametrize(("options", "exits"), [([], 0), (["--full", "--no-reuse"], 7)])
 def test_a_backup_notices_a_prune_just_before_its_manifest(site, store, options, exits):
     def prune_first(method, path):
-        if method == "PUT" and path.endswith("/manifests/1"):
+        if method == "PUT" and path.endswith("kv/manifests/1"):
             site.kv("backup", "prune", "s3://backups/kv", "--keep-full", 1, "--unfinished")
 
     store.fault = prune_first
@@ -633,6 +644,7 @@ def test_a_few_wrong_answers_for_a_listed_file_are_no_damage(site, store, answer
     ("name", "value"),
     [
         ("HTTP_PROXY", "http://127.0.0.1:1\r"),
+        ("HTTP_PROXY", "http://127.0.0.1:312800"),
         ("AWS_PROXY_URL", "htp://127.0.0.1:1"),
         ("AWS_SERVER_SIDE_ENCRYPTION", "sse:kms"),
         ("AWS_HTTP2_MAX_FRAME_SIZE", "1"),
@@ -713,6 +725,13 @@ def test_a_web_identity_token_is_sent_in_a_form(site, store, monkeypatch):
     with serving_https(site, Sts) as url:
         site.kv("backup", "create", "s3://backups/kv", AWS_ENDPOINT_URL_STS=url, SSL_CERT_FILE="store.pem", **variables)
     assert requests == [("/", ["AssumeRoleWithWebIdentity"], ["a+token"])]
+
+
+def test_an_authority_that_is_not_read_is_not_called_absent(site, store):
+    with serving_https(site, Store) as url:
+        (site.dir / "marked.pem").write_bytes(b"\xef\xbb\xbf" + (site.dir / "store.pem").read_bytes())
+        variables = {"AWS_ENDPOINT_URL": url, "SSL_CERT_FILE": "marked.pem"}
+        assert b"byte order mark" in site.run(KV, "backup", "ls", "s3://backups/kv", exits=None, **variables).stderr
 
 
 def test_a_redirect_from_https_to_http_is_not_followed(site, store):

@@ -138,14 +138,7 @@ async fn prune_old(
         if let Some(&last) = pruned.last() {
             repository.mark_pruned(last, files.keys()).await?;
         }
-        // A store without ListObjectsV2 shows only the first page of a listing, so further files appear as these go.
-        let mut listed = files.clone();
-        while !listed.is_empty() {
-            remove(repository, listed.keys(), &step).await.map_err(partly_applied)?;
-            listed = repository.list_backups().await.map_err(partly_applied)?;
-            listed.retain(|file, _| is_unneeded(file) && !files.contains_key(file));
-            files.extend(listed.clone());
-        }
+        remove_all(repository, &mut files, is_unneeded, &step).await.map_err(partly_applied)?;
         for number in 1..=newest {
             repository.remove_leftovers(number);
         }
@@ -223,6 +216,7 @@ async fn remove_unfinished(
         remove(repository, files.keys().filter(|file| !is_half_written(file)), &step).await?;
         repository.remove_leftovers(number);
         check_is_unfinished("It may lack files. Run kv backup create --full --no-reuse.").await?;
+        repository.check_removed(files, &repository.list(&number.to_string()).await?).await?;
     }
     step.end(&format!("{} of the unfinished backup {number}", units::bytes(files.values().sum())));
     Ok(())
@@ -274,6 +268,25 @@ async fn verify(
                 .advise_only(format!("Nothing was removed: only a backup before {number} may have an intact copy of what the cluster has lost."))
                 .advise(AFTER_LOSS_ADVICE)
         })?;
+    }
+    Ok(())
+}
+
+/// Removes the `files`, and adds the unneeded ones that appear as these go. A store without ListObjectsV2 shows only the first page of a
+/// listing.
+async fn remove_all(
+    repository: &Repository,
+    files: &mut BTreeMap<String, u64>,
+    is_unneeded: impl Fn(&String) -> bool,
+    step: &Step,
+) -> Outcome<()> {
+    let mut listed = files.clone();
+    while !listed.is_empty() {
+        remove(repository, listed.keys(), step).await?;
+        listed = repository.list_backups().await?;
+        repository.check_removed(files, &listed).await?;
+        listed.retain(|file, _| is_unneeded(file) && !files.contains_key(file));
+        files.extend(listed.clone());
     }
     Ok(())
 }

@@ -516,10 +516,13 @@ impl Repository {
 
     /// Whether an intact manifest has appeared. None is expected, so any answer with the status 404 means no.
     pub(super) async fn has_manifest(&self, number: u64) -> Outcome<bool> {
-        let file = format!("manifests/{number}");
-        match self.is_intact(&file).await {
-            Err(error) if self.is_absent(&file, &error).await => Ok(false),
-            found => found.map_err(|error| self.failure("read", &file, &error)),
+        self.has_intact(&format!("manifests/{number}")).await
+    }
+
+    async fn has_intact(&self, file: &str) -> Outcome<bool> {
+        match self.is_intact(file).await {
+            Err(error) if self.is_absent(file, &error).await => Ok(false),
+            found => found.map_err(|error| self.failure("read", file, &error)),
         }
     }
 
@@ -728,6 +731,23 @@ impl Repository {
         let path = file.into();
         match self.request(|| self.store.delete(&path)).await {
             Err(error) if !is_missing(&error) => Err(self.failure("remove", file, &error)),
+            _ => Ok(()),
+        }
+    }
+
+    /// Checks that the `removed` files are gone, given a later listing. A proxy may have answered a delete, or redirected it.
+    pub(super) async fn check_removed(
+        &self,
+        removed: &BTreeMap<String, u64>,
+        listed: &BTreeMap<String, u64>,
+    ) -> Outcome<()> {
+        // A listing may be stale, so a read decides.
+        match listed.keys().find(|file| removed.contains_key(*file)) {
+            Some(file) if self.has_intact(file).await? => Err(Failure::unavailable(format!(
+                "cannot remove {}/{file}: the store has accepted the delete, but still has the file",
+                self.name
+            ))
+            .advise("Check that AWS_ENDPOINT_URL names the store itself, and no proxy.")),
             _ => Ok(()),
         }
     }

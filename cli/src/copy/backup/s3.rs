@@ -1,8 +1,8 @@
 //! Opens a repository in an S3 store, with the `AWS_` variables checked first. The library panics on some wrong values, and ignores others.
 
-use std::env;
 use std::sync::Arc;
 use std::time::Duration;
+use std::{env, fs};
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD as BASE64;
@@ -148,7 +148,14 @@ pub(super) fn authority_advice() -> String {
     let Some(file) = env::var_os("SSL_CERT_FILE").filter(|it| !it.is_empty()) else {
         return "Name the store's certificate authority in SSL_CERT_FILE. AWS_CA_BUNDLE is not read.".into();
     };
+    let text = fs::read(&file).unwrap_or_default();
+    let read = CertificateDer::pem_slice_iter(&text).flatten().count();
+    let present = String::from_utf8_lossy(&text).matches("CERTIFICATE-----").count() / 2;
     let fault = match CertificateDer::from_pem_file(&file) {
+        _ if read < present => {
+            "has a certificate that is not read. Each must begin with the line -----BEGIN CERTIFICATE-----, without a byte order mark"
+                .to_owned()
+        }
         Ok(_) => "lacks the store's certificate authority".to_owned(),
         Err(pem::Error::Io(error)) => format!("cannot be read: {error}"),
         Err(_) => "has no certificate in PEM".to_owned(),
@@ -357,11 +364,13 @@ fn check_proxies(endpoint: &str) -> Outcome<()> {
         false => ["HTTPS_PROXY", "https_proxy", "ALL_PROXY", "all_proxy"],
     };
     let is_excluded = !is_used(UNUSED_PROXY, &hosts_without_proxy());
-    let is_ignored =
-        names.iter().any(is_set) && !is_excluded && Matcher::from_env().intercept(&store).is_none();
+    // The library ignores an address that it cannot parse, and replaces a wrong port by the default one.
+    let proxy = Matcher::from_env().intercept(&store);
+    let is_valid = proxy.is_some_and(|it| reqwest::Url::parse(&it.uri().to_string()).is_ok());
+    let is_mistyped = names.iter().any(is_set) && !is_excluded && !is_valid;
     // An empty variable hides its twin in lower case.
     match names.into_iter().find(|name| variable(name).is_some()) {
-        Some(name) if is_ignored => Err(mistyped(name)),
+        Some(name) if is_mistyped => Err(mistyped(name)),
         _ => Ok(()),
     }
 }
