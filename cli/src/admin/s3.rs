@@ -89,9 +89,9 @@ fn dns_name(text: &str) -> Result<String, &'static str> {
         .ok_or("write letters, digits, hyphens and dots, without a scheme or a port")
 }
 
-/// No signature is valid for a region with an underscore.
+/// No signature is valid for a region with an underscore or a dot.
 fn region(text: &str) -> Result<String, &'static str> {
-    let name = dns_name(text).ok().filter(|name| !name.contains('_'));
+    let name = dns_name(text).ok().filter(|name| !name.contains(['_', '.']));
     name.ok_or("write letters, digits and hyphens, such as eu-west-1")
 }
 

@@ -195,7 +195,9 @@ fn syntax(path: &Path, text: &str, error: &toml::de::Error) -> Failure {
     let before = error.span().and_then(|span| text.get(..span.start));
     let line = before.map_or(1, |before| before.matches('\n').count() + 1);
     let failure = Failure::usage(format!("{}: line {line}: {}", path.display(), error.message()));
-    if error.message().contains("token") {
+    // The fields that are expected include `token_file`.
+    let found = error.message().split(", expected").next().unwrap_or_default();
+    if found.contains("token") {
         return failure
             .advise("Put the access token in a separate file, and set token_file = \"PATH\".");
     }
@@ -262,6 +264,8 @@ mod tests {
         }
         let error = read("endpoints = []\ntoken = \"\"").expect_err("no such key");
         assert!(error.contains("line 2") && error.contains("token_file = "), "{error}");
+        let error = read("endpoint = []").expect_err("no such key");
+        assert!(!error.contains("access token"), "{error}");
     }
 
     #[test]

@@ -396,7 +396,8 @@ def test_a_listing_of_a_bucket_with_dots_does_not_look_empty_under_an_unknown_do
 
 
 def test_a_region_for_which_no_signature_is_valid_is_refused(site):
-    site.kv("s3", "--listen", "127.0.0.1:0", "--region", "eu_west", exits=2)
+    for region in "eu_west", "eu.west":
+        site.kv("s3", "--listen", "127.0.0.1:0", "--region", region, exits=2)
 
 
 def test_a_virtual_host_under_an_unknown_domain_does_not_reach_another_bucket(site, s3, bucket, at):

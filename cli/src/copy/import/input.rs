@@ -135,7 +135,7 @@ impl<R: Read> Read for Decoded<R> {
             let advice = match format {
                 "UTF-16" => String::new(),
                 tool => {
-                    format!(". If `{tool} -t FILE` accepts it, repeat your options in: {tool} -dc FILE | kv import OPTIONS")
+                    format!(". If `{tool} -t FILE` accepts it without a warning, repeat your options in: {tool} -dc FILE | kv import OPTIONS")
                 }
             };
             io::Error::new(error.kind(), format!("{cause}: {error}{advice}"))

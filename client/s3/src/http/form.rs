@@ -156,7 +156,7 @@ fn check_redirect(fields: &HeaderMap) -> S3Result<()> {
         require!(
             header(fields, name).is_none_or(is_absolute),
             InvalidArgument,
-            "The field {name} must be an absolute URL."
+            "The field {name} must be an absolute URL. Write an international host name as xn--."
         );
     }
     Ok(())
