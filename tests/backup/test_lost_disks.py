@@ -314,3 +314,23 @@ def test_a_mirror_copies_again_what_a_node_has_lost_that_has_just_joined_its_tar
     mirror.terminate()
     assert mirror.wait() == 0
     assert len(target.kv("ls", "-b", "single", "--quorum").split()) == 50
+
+
+def test_a_mirror_names_a_deleted_key_whose_history_was_lost_with_its_versioning(cluster):
+    east, west = cluster(3), cluster(1)
+    mirror = "mirror", *west.as_target(), "--once"
+    east.kv("bucket", "create", "docs", "--rule", "consensus")
+    east.load("docs", range(4))
+    east.eventually("status")
+    east.kill(["n3"])
+    east.eventually("bucket", "set", "docs", "--versioning", "enabled")
+    east.kv("put", "contract", "signed", "-b", "docs")
+    east.kv("delete", "contract", "-b", "docs")
+    east.kv(*mirror)
+    east.kill(["n1", "n2"])
+    for name in "n1", "n2":
+        east.wipe(name, metadata=True)
+    for name in east.nodes:
+        east.start_by_hand(name)
+    east.eventually("status")
+    assert b"contract of bucket docs" in east.run(KV, *mirror, exits=7).stderr

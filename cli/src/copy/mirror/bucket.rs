@@ -553,7 +553,9 @@ impl BucketMirror {
         if !is_equal
             && let Some(lost) = self.possible_loss(&entry, theirs.as_ref(), read_at).await?
         {
+            // If the source may have lost its settings, the history may be one that it has had too.
             if !is_damaged
+                && !self.only_compares
                 && let Some(theirs) = &theirs
                 && self.copier.differs_only_in_own_history(&entry, theirs).await == Ok(true)
             {
