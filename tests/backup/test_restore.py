@@ -316,6 +316,17 @@ def test_a_restore_does_not_delete_its_own_repository(cluster):
     site.kv("backup", "verify", "s3://backups/kv")
 
 
+def test_another_store_with_the_same_path_is_not_taken_for_the_cluster(cluster):
+    site, other = cluster(1), cluster(1)
+    for store in site, other:
+        s3 = store.s3()
+        s3.create_bucket(Bucket="backups")
+        site.environment |= store.aws(s3)
+        said = site.run(KV, "backup", "create", "s3://backups/kv").stderr
+        assert (b"of the same cluster" in said) == (store is site)
+    site.kv("restore", "s3://backups/kv", "--existing", "replace")
+
+
 def test_a_restore_finds_its_repository_under_a_leading_slash(cluster):
     site = cluster(1)
     site.kv("bucket", "create", "backups", "--rule", "consensus")

@@ -177,7 +177,7 @@ async fn attempt(
     let manifest = unless_overtaken(&repository, number, measured(manifest, chain).await).await?;
     commit(&repository, &manifest, output).await?;
     let manifest = check_committed(&repository, manifest).await?;
-    warn_of_same_cluster(client, &options.location, number, output).await;
+    warn_of_same_cluster(client, &options.location, &repository, number, output).await;
     report(&manifest, worst, progress, output)
 }
 
@@ -192,8 +192,15 @@ fn warn_if_uncompared(number: u64, output: Output) -> bool {
     number > 1
 }
 
-async fn warn_of_same_cluster(client: &Client, location: &Location, number: u64, output: Output) {
-    if let Ok(Some((bucket, _))) = location.find_in(client, &format!("manifests/{number}")).await {
+async fn warn_of_same_cluster(
+    client: &Client,
+    location: &Location,
+    repository: &Repository,
+    number: u64,
+    output: Output,
+) {
+    let manifest = format!("manifests/{number}");
+    if let Ok(Some((bucket, _))) = location.find_in(client, repository, &manifest).await {
         output.warn(&format!("the repository is in bucket {bucket} of the same cluster, and would be lost with it. Use another store."));
     }
 }

@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use clap::Args;
 use kvorum_client::Client;
+use kvorum_protocol::message::GetValue;
 use kvorum_protocol::{BucketName, ErrorClass};
 use object_store::local::LocalFileSystem;
 
@@ -33,10 +34,11 @@ impl Location {
         text.split_once("://").or(text.starts_with("s3:").then_some(("", "")))
     }
 
-    /// The bucket and the key of one of the repository's files, if this cluster has them. It is then probably the repository's store.
+    /// The bucket and the key of one of the repository's files, if this cluster has that file. It is then probably the repository's store.
     pub(super) async fn find_in(
         &self,
         client: &Client,
+        repository: &Repository,
         file: &str,
     ) -> Outcome<Option<(BucketName, String)>> {
         let Some((_, rest)) = self.url() else { return Ok(None) };
@@ -48,8 +50,11 @@ impl Location {
         let Ok(bucket) = bucket.parse::<BucketName>() else { return Ok(None) };
         // After a virtual host with a last slash, an earlier release has stored the files with a leading one.
         for key in [key.clone(), format!("/{key}")] {
-            if has_key(client, &bucket, &key).await? {
-                return Ok(Some((bucket, key)));
+            for value in values_of(client, &bucket, &key).await? {
+                // Another repository may have the same path. A large value is not compared, so it counts.
+                if value.large.is_some() || !repository.differs_from(file, &value.value).await? {
+                    return Ok(Some((bucket, key)));
+                }
             }
         }
         Ok(None)
@@ -92,9 +97,9 @@ impl Location {
     }
 }
 
-async fn has_key(client: &Client, bucket: &BucketName, key: &str) -> Outcome<bool> {
+async fn values_of(client: &Client, bucket: &BucketName, key: &str) -> Outcome<Vec<GetValue>> {
     match client.bucket_named(bucket.clone()).get(key.to_owned()).any_size().send().await {
-        Ok(found) => Ok(!found.values.is_empty()),
+        Ok(found) => Ok(found.answer.values),
         // The cluster has no such bucket, or the token has no rights to it.
         Err(error)
             if matches!(
@@ -102,7 +107,7 @@ async fn has_key(client: &Client, bucket: &BucketName, key: &str) -> Outcome<boo
                 ErrorClass::NotFound | ErrorClass::Refused | ErrorClass::Usage
             ) =>
         {
-            Ok(false)
+            Ok(Vec::new())
         }
         Err(error) => {
             let doing = "check whether the repository is stored in this cluster";

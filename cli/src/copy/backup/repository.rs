@@ -406,6 +406,12 @@ impl Repository {
         Ok(self.read_checked(file).await?.content)
     }
 
+    /// Whether `stored` is an intact file of a repository, but has other contents than this one's `file`.
+    pub(super) async fn differs_from(&self, file: &str, stored: &[u8]) -> Outcome<bool> {
+        let Some(content) = unpack(stored) else { return Ok(false) };
+        Ok(self.read(file).await? != content)
+    }
+
     /// The size of an intact file, as a listing would show it.
     pub(super) async fn read_size(&self, file: &str) -> Outcome<u64> {
         Ok(self.read_checked(file).await?.stored_bytes)

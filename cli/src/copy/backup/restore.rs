@@ -316,10 +316,8 @@ impl Restore<'_> {
             return Ok(());
         }
         let manifest = format!("manifests/{backup}");
-        let Some((bucket, key)) = self.options.location.find_in(&self.client, &manifest).await?
-        else {
-            return Ok(());
-        };
+        let found = self.options.location.find_in(&self.client, &self.chain.repository, &manifest);
+        let Some((bucket, key)) = found.await? else { return Ok(()) };
         let folder = key.strip_suffix(&manifest).unwrap_or_default().as_bytes();
         let overlaps = folder.starts_with(&self.prefix) || self.prefix.starts_with(folder);
         if !overlaps || chosen.iter().all(|saved| self.wanted(saved).name != bucket) {
