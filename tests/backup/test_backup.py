@@ -403,6 +403,22 @@ def test_empty_values_and_old_versions_are_no_loss(cluster, value):
         site.kv("backup", "create", "repo", *options)
 
 
+@pytest.mark.parametrize("pattern", ["parts/*/*", "*/data-*"])
+def test_damage_of_a_deleted_value_spares_the_later_backups(cluster, pattern):
+    site = cluster(1)
+    site.kv("put", "note", "first")
+    site.kv("backup", "create", "repo")
+    for change_of_key in ["put", "film"], ["put", "note"], ["delete", "film"]:
+        site.kv(*change_of_key, stdin=os.urandom(2 * MIB))
+        site.kv("backup", "create", "repo")
+    next(site.dir.glob(f"repo/2/{pattern}")).write_bytes(b"damaged")
+    report = site.doc("backup", "verify", "repo", exits=7)
+    assert (report["intact"], report["damaged"]) == ([1, 4], [2, 3])
+    for number, exits in (3, 7), (4, 0):
+        site.kv("backup", "verify", "repo", "--backup", number, exits=exits)
+        site.kv("restore", "repo", "--backup", number, "--existing", "replace", exits=exits)
+
+
 def test_the_advice_on_damaged_backups_works(cluster):
     site = cluster(1)
     for value in "123":

@@ -3,11 +3,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use kvorum_protocol::Key;
 use kvorum_protocol::message::KeyVersions;
-use serde_json::{Value, json};
+use kvorum_protocol::{BucketName, Key};
+use serde::Serialize;
+use serde_json::json;
 
-use crate::copy::backup::chain::{Chain, Counts, Manifest, parts_of};
+use crate::copy::backup::chain::{Chain, Chunk, Counts, Manifest, Parts, parts_of};
 use crate::copy::backup::choice::Choice;
 use crate::copy::backup::repository::Repository;
 use crate::terminal::exit_code::ExitCode;
@@ -91,20 +92,57 @@ pub(super) async fn verify(
         Some(choice) => Some(choice.resolve(repository).await?),
         None => None,
     };
-    let (document, verdict) = check(repository, only, output).await?;
+    let report = check(repository, only, output).await?;
     warn_of_losses(repository, only.unwrap_or(u64::MAX), output).await;
     if output.is_json() {
-        output.report(&document)?;
+        output.report(&json!(report))?;
     }
-    verdict
+    if let Some(number) = only
+        && report.intact.contains(&number)
+    {
+        for fault in &report.faults {
+            output.warn(&format!("{fault}. Backup {number} does not need that file."));
+        }
+        return Ok(());
+    }
+    report.verdict()
 }
 
-/// Returns the report for `--json`, and a failure if there is damage.
+/// What a check has found, as `--json` prints it.
+#[derive(Serialize)]
+pub(super) struct Report {
+    intact: Vec<u64>,
+    damaged: Vec<u64>,
+    faults: BTreeSet<String>,
+    /// Only one chain was read.
+    #[serde(skip)]
+    is_partial: bool,
+}
+
+impl Report {
+    /// Fails if any of the backups is damaged.
+    pub(super) fn verdict(self) -> Outcome<()> {
+        if self.damaged.is_empty() {
+            return Ok(());
+        }
+        let others = if self.is_partial {
+            "The others were not all read; kv backup verify without --backup does that.".to_owned()
+        } else {
+            format!("Intact: {}.", listed(&self.intact))
+        };
+        let message = format!("Damaged backups: {}. {others}", listed(&self.damaged));
+        Err(Failure::new(ExitCode::Damaged, message).advise_all(self.faults).advise(
+            "kv backup create --full --no-reuse makes a new backup that needs no old file.",
+        ))
+    }
+}
+
+/// Reads all backups, or `only` one and those that it builds on.
 pub(super) async fn check(
     repository: &Repository,
     only: Option<u64>,
     output: Output,
-) -> Outcome<(Value, Outcome<()>)> {
+) -> Outcome<Report> {
     let mut numbers = repository.existing().await?;
     if let Some(number) = only {
         numbers = Chain::read(repository, number)
@@ -119,45 +157,26 @@ pub(super) async fn check(
         repository,
         parts: BTreeMap::new(),
         faults: BTreeSet::new(),
-        is_intact: false,
+        has_lists: false,
+        lost_keys: BTreeMap::new(),
         previous_began_ms: None,
     };
     let mut intact = Vec::new();
     let mut damaged = Vec::new();
     for number in numbers {
         let faults = check.faults.clone();
-        check.backup(number, output).await?;
-        if !check.is_intact && repository.is_pruned(number).await {
-            if only == Some(number) {
-                return Err(repository.pruned(number));
-            }
+        if check.backup(number, output).await? {
+            intact.push(number);
+        } else if !repository.is_pruned(number).await {
+            damaged.push(number);
+        } else if only == Some(number) {
+            return Err(repository.pruned(number));
+        } else {
             output.remark(&format!("kv: backup {number} was pruned meanwhile"));
             check.faults = faults;
-            continue;
-        }
-        if check.is_intact {
-            intact.push(number);
-        } else {
-            damaged.push(number);
         }
     }
-    let document = json!({ "intact": intact, "damaged": damaged, "faults": check.faults });
-    if damaged.is_empty() {
-        return Ok((document, Ok(())));
-    }
-    let others = match only {
-        Some(_) => {
-            "The others were not all read; kv backup verify without --backup does that.".to_owned()
-        }
-        None => format!("Intact: {}.", listed(&intact)),
-    };
-    let failure =
-        Failure::new(ExitCode::Damaged, format!("Damaged backups: {}. {others}", listed(&damaged)))
-            .advise_all(check.faults)
-            .advise(
-                "kv backup create --full --no-reuse makes a new backup that needs no old file.",
-            );
-    Ok((document, Err(failure)))
+    Ok(Report { intact, damaged, faults: check.faults, is_partial: only.is_some() })
 }
 
 fn listed(numbers: &[u64]) -> String {
@@ -174,52 +193,91 @@ struct Check<'a> {
     /// Whether each part's file is intact.
     parts: BTreeMap<String, bool>,
     faults: BTreeSet<String>,
-    /// Whether the current chain is intact so far.
-    is_intact: bool,
+    /// Whether the current chain's manifests and lists are intact so far. Every later backup of the chain needs them.
+    has_lists: bool,
+    /// The keys whose latest values in the current chain are damaged. A later backup may change or delete them.
+    lost_keys: BTreeMap<BucketName, BTreeSet<Key>>,
     /// When the last backup that could be read began.
     previous_began_ms: Option<u64>,
 }
 
 impl Check<'_> {
-    async fn backup(&mut self, number: u64, output: Output) -> Outcome<()> {
+    /// Returns whether a restore of the backup finds all that it reads.
+    async fn backup(&mut self, number: u64, output: Output) -> Outcome<bool> {
         let repository = self.repository;
-        let Some(manifest) = self.note(Manifest::read(repository, number).await)? else {
-            return Ok(());
+        let Some(manifest) = self.note_list(Manifest::read(repository, number).await)? else {
+            return Ok(false);
         };
-        self.is_intact |= manifest.is_full;
+        if manifest.is_full {
+            self.has_lists = true;
+            self.lost_keys.clear();
+        }
         if let Some(began_ms) = self.previous_began_ms.replace(manifest.began_ms)
-            && self.is_intact
+            && self.has_lists
         {
-            self.note(manifest.check_continues(repository, began_ms))?;
+            self.note_list(manifest.check_continues(repository, began_ms))?;
         }
         let step = Step::begin(
             output,
             &format!("Backup {number}"),
             manifest.counts.changed + manifest.counts.deleted,
         );
+        let mut has_values = true;
         for saved in &manifest.buckets {
-            let Some(parts) = self.note(saved.read_parts(repository).await)? else { continue };
+            let Some(parts) = self.note_list(saved.read_parts(repository).await)? else { continue };
+            let mut lost = self.lost_keys.remove(&saved.bucket.name).unwrap_or_default();
             for chunk in &saved.chunks {
-                self.note(chunk.keys.entries::<(Key, u128)>(repository).await)?;
-                let entries = self.note(chunk.data.entries::<KeyVersions>(repository).await)?;
-                for entry in entries.unwrap_or_default() {
-                    for part in parts_of(&entry) {
-                        let file = parts.file(part.hash);
-                        if !self.parts.contains_key(&file) {
-                            let is_intact =
-                                self.note(parts.read(repository, part).await)?.is_some();
-                            self.parts.insert(file.clone(), is_intact);
-                        }
-                        self.is_intact &= self.parts[&file];
-                    }
-                    step.advance(1);
-                }
+                self.chunk(chunk, &parts, &mut lost, &step).await?;
             }
+            has_values &= lost.is_empty();
+            self.lost_keys.insert(saved.bucket.name.clone(), lost);
         }
-        if self.is_intact {
+        let is_intact = self.has_lists && has_values;
+        if is_intact {
             step.end("intact");
         }
+        Ok(is_intact)
+    }
+
+    /// Reads a chunk with its large values, and updates the `lost` keys of its bucket.
+    async fn chunk(
+        &mut self,
+        chunk: &Chunk,
+        parts: &Parts,
+        lost: &mut BTreeSet<Key>,
+        step: &Step,
+    ) -> Outcome<()> {
+        let repository = self.repository;
+        let keys = self.note_list(chunk.keys.entries::<(Key, u128)>(repository).await)?;
+        let entries = self.note(chunk.data.entries::<KeyVersions>(repository).await)?;
+        for (key, _) in keys.unwrap_or_default() {
+            if entries.is_some() {
+                lost.remove(&key);
+            } else {
+                lost.insert(key.detached());
+            }
+        }
+        for entry in entries.unwrap_or_default() {
+            for part in parts_of(&entry) {
+                let file = parts.file(part.hash);
+                if !self.parts.contains_key(&file) {
+                    let is_intact = self.note(parts.read(repository, part).await)?.is_some();
+                    self.parts.insert(file.clone(), is_intact);
+                }
+                if !self.parts[&file] {
+                    lost.insert(entry.key.detached());
+                }
+            }
+            step.advance(1);
+        }
         Ok(())
+    }
+
+    /// Like [`Check::note`], for a manifest or a list of keys or parts.
+    fn note_list<T>(&mut self, read: Outcome<T>) -> Outcome<Option<T>> {
+        let read = self.note(read)?;
+        self.has_lists &= read.is_some();
+        Ok(read)
     }
 
     /// Records damage. Any other error ends the check.
@@ -227,7 +285,6 @@ impl Check<'_> {
         match read {
             Err(failure) if failure.code() == ExitCode::Damaged => {
                 self.faults.insert(failure.to_string());
-                self.is_intact = false;
                 Ok(None)
             }
             read => read.map(Some),

@@ -259,11 +259,11 @@ async fn verify(
     last_copies: &BTreeSet<u64>,
     output: Output,
 ) -> Outcome<()> {
-    let (_, verdict) = check(repository, Some(newest), output).await?;
-    verdict.map_err(|it| it.advise("Nothing was removed."))?;
+    let report = check(repository, Some(newest), output).await?;
+    report.verdict().map_err(|it| it.advise("Nothing was removed."))?;
     for number in last_copies {
-        let (_, verdict) = check(repository, Some(*number), output).await?;
-        verdict.map_err(|failure| {
+        let report = check(repository, Some(*number), output).await?;
+        report.verdict().map_err(|failure| {
             failure
                 .advise_only(format!("Nothing was removed: only a backup before {number} may have an intact copy of what the cluster has lost."))
                 .advise(AFTER_LOSS_ADVICE)
