@@ -67,8 +67,10 @@ fn check_encoding(text: &str) -> S3Result<()> {
     let declaration = text.strip_prefix("<?xml").and_then(|rest| rest.split_once("?>"));
     let declared =
         declaration.and_then(|(it, _)| it.split_once("encoding")?.1.split(['"', '\'']).nth(1));
+    // Python writes whichever spelling its caller has used.
+    let is_utf8 = |name: &str| name.replace(['-', '_'], "").eq_ignore_ascii_case("utf8");
     match declared {
-        Some(name) if !name.eq_ignore_ascii_case("utf-8") && !text.is_ascii() => {
+        Some(name) if !is_utf8(name) && !text.is_ascii() => {
             Err(malformed(format!("its encoding is {name}, but must be UTF-8")))
         }
         _ => Ok(()),
@@ -354,6 +356,15 @@ mod tests {
         }
         for refused in ["a&b", "&nbsp;", "a<b/>", "a<?b?>", "&#xD800;", "\u{1}&#xFDD1;", "a]]>"] {
             assert_eq!(key(refused), None, "{refused}");
+        }
+    }
+
+    #[test]
+    fn every_spelling_of_utf_8_is_accepted() {
+        for name in ["UTF-8", "utf8", "utf_8"] {
+            let rule = rule("<Prefix>é</Prefix>", "1");
+            let document = format!("<?xml version='1.0' encoding='{name}'?>{rule}");
+            assert!(normalise(document.as_bytes(), &schema::LIFECYCLE).is_ok(), "{name}");
         }
     }
 
