@@ -219,6 +219,19 @@ def test_a_request_without_a_body_gets_the_continue_that_it_expects(s3, bucket):
             assert re.findall(rb"HTTP/1.1 (\d+)", answers.read()) == [b"100", b"403"] * 2
 
 
+def test_a_listing_without_a_delimiter_has_no_encoded_next_marker(site, s3, bucket):
+    for key in "a", "b c", "d":
+        s3.put_object(Bucket=bucket, Key=key)
+    for query, markers in [
+        ("max-keys=1", ["a"]),
+        ("max-keys=2", []),
+        ("max-keys=2&delimiter=", []),
+        ("max-keys=2&delimiter=%2F", ["b c"]),
+    ]:
+        page = raw(site, s3, "GET", f"/{bucket}?encoding-type=url&{query}").text
+        assert list(map(unquote_plus, re.findall("<NextMarker>(.*?)<", page))) == markers
+
+
 def test_owners_are_written_in_amazons_order(site, s3, bucket, at):
     s3.put_object(**at)
     owner = "<Owner><ID>kvorum</ID><DisplayName>kvorum</DisplayName></Owner>"

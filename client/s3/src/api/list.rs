@@ -311,6 +311,9 @@ pub(super) async fn list_objects(
     let marker = input.marker.unwrap_or_default();
     let mut page = Vec::new();
     let is_truncated = query.fill(&mut page, &marker, false).await?;
+    // Amazon sends it only with a delimiter. Without one, MinIO's JavaScript SDK would use it without decoding it.
+    let is_usable = |name: &&String| query.delimiter.is_some() || query.encode(name) == **name;
+    let next_marker = page.last().map(|it| &it.name).filter(|_| is_truncated).filter(is_usable);
     Ok(dto::ListObjectsOutput {
         common_prefixes: query.prefixes(&page),
         contents: query.objects(&page, true),
@@ -320,7 +323,7 @@ pub(super) async fn list_objects(
         marker: Some(query.encode(&marker)),
         max_keys: input.max_keys.or(Some(query.most as i32)),
         name: Some(input.bucket),
-        next_marker: page.last().filter(|_| is_truncated).map(|it| query.encode(&it.name)),
+        next_marker: next_marker.map(|name| query.encode(name)),
         prefix: Some(query.prefix_for_v1()),
         ..Default::default()
     })
