@@ -303,6 +303,16 @@ def test_a_restore_that_keeps_brings_values_back_every_time_and_deletes_none(clu
         assert site.values() == {"twins": ["new", "old"], "gone": ["old"], "back": ["old"]}
 
 
+def test_a_restore_ends_if_its_cluster_goes_away(cluster):
+    site = cluster(1)
+    site.load("default", range(5_000))
+    site.kv("backup", "create", "repo")
+    running = site.spawn(KV, "restore", "repo", "--bucket", "default", "--into", "copy", "--timeout", "500ms")
+    with paused(running, lambda: site.run(KV, "ls", "-b", "copy", "--limit", 1, exits=None).stdout):
+        site.kill(["n1"])
+    assert running.wait(120) == 6
+
+
 def test_a_restore_does_not_delete_its_own_repository(cluster):
     site = cluster(1)
     s3 = site.s3()

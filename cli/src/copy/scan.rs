@@ -29,12 +29,15 @@ const EXPIRES_SOON_MS: u64 = 10 * 60 * 1_000;
 /// The pause before failed work is repeated.
 pub(crate) const RETRY_PAUSE: Duration = Duration::from_millis(500);
 
+/// The codes of the failures that [`retry`] waits out.
+pub(crate) const OUTAGE_CODES: [ExitCode; 2] = [ExitCode::Unavailable, ExitCode::Unknown];
+
 /// Repeats idempotent work while the cluster is unavailable, so that a brief outage does not end a run of hours.
 pub(crate) async fn retry<T, F: Future<Output = Outcome<T>>>(
     patience: Duration,
     work: impl Fn() -> F,
 ) -> Outcome<T> {
-    retry_after(&[ExitCode::Unavailable, ExitCode::Unknown], patience, work).await
+    retry_after(&OUTAGE_CODES, patience, work).await
 }
 
 /// Repeats idempotent work while it fails with one of these codes.

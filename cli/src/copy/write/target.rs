@@ -3,7 +3,7 @@
 //! Keys with one small, plain value are put in batches. All others are written one by one.
 
 use std::sync::atomic::AtomicBool;
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
 use futures_util::future::join_all;
@@ -15,13 +15,13 @@ use kvorum_protocol::{
 use kvorum_ring::KeyHash;
 use tokio::sync::Semaphore;
 
-use crate::copy::scan::{KeyRange, RETRY_PAUSE, retry};
+use crate::copy::scan::{KeyRange, OUTAGE_CODES, RETRY_PAUSE, retry};
 use crate::copy::write::compare::{Comparison, Difference};
 use crate::copy::write::value::{LargeValues, Value, without_incomplete_tag};
 use crate::copy::write::{Done, Doubts, Existing, KeyWrite, WritePolicy};
 use crate::keys::transfer::{has_large, read_quorum};
 use crate::terminal::encoding::key_text;
-use crate::terminal::failure::Outcome;
+use crate::terminal::failure::{Failure, Outcome};
 
 /// The largest value in a batch of puts, which must fit into one frame.
 const BATCHED_VALUE_BYTES: usize = 32 * 1024;
@@ -107,6 +107,8 @@ pub(crate) struct Copier {
     /// Whether the source's bucket has versioning. If not, the target keeps any history of its own.
     has_history: bool,
     single_writes: Semaphore,
+    /// A failure that has outlasted the retries of one key. The waiting keys get it too, because each would take as long again.
+    outage: OnceLock<Failure>,
 }
 
 impl Copier {
@@ -130,6 +132,7 @@ impl Copier {
             source,
             has_history: theirs.versioning() != Versioning::Off,
             single_writes: Semaphore::new(SINGLE_WRITES),
+            outage: OnceLock::new(),
         }
     }
 
@@ -160,11 +163,7 @@ impl Copier {
                     keeps_lost_version: false,
                     keeps_gap: false,
                 }),
-                None => {
-                    let added_newest = Mutex::new(None);
-                    let attempt = || self.write_one(wanted, &added_newest);
-                    Box::pin(retry(self.target.range.patience, attempt)).await
-                }
+                None => Box::pin(self.write_with_retries(wanted)).await,
             }
         }))
         .await
@@ -270,13 +269,30 @@ impl Copier {
             .collect()
     }
 
+    async fn write_with_retries(&self, wanted: &Wanted) -> Outcome<Written> {
+        let _permit = self.single_writes.acquire().await;
+        if let Some(failure) = self.outage.get() {
+            return Err(failure.clone());
+        }
+        let patience = self.target.range.patience;
+        let added_newest = Mutex::new(None);
+        let written = retry(patience, || self.write_one(wanted, &added_newest)).await;
+        // A caller without patience repeats its writes itself.
+        if let Err(failure) = &written
+            && OUTAGE_CODES.contains(&failure.code())
+            && !patience.is_zero()
+        {
+            self.outage.get_or_init(|| failure.clone());
+        }
+        written
+    }
+
     /// One attempt. `added_newest` carries [`KeyWrite::added_newest`] to the next.
     async fn write_one(
         &self,
         Wanted { entry, doubts, .. }: &Wanted,
         added_newest: &Mutex<Option<Dot>>,
     ) -> Outcome<Written> {
-        let _permit = self.single_writes.acquire().await;
         let doing = format!(
             "write {} of bucket {}",
             key_text(&entry.key),
