@@ -25,9 +25,9 @@ pub(super) fn check(
     };
     for [word, next] in words.array_windows().take_while(|[word, _]| word != "--") {
         let next_name = next.split_once('=').map_or(next.as_str(), |(name, _)| name);
-        if is_guarded(word) && is_option(next_name) {
+        if is_guarded(word) && (is_option(next_name) || next == "--") {
             let message = format!(
-                "{word} needs a value, but the option {next_name} follows. Quote a variable that may be empty. \
+                "{word} needs a value, but {next_name} follows. Quote a variable that may be empty. \
                  If that is the value, write {word}={next_name}.\n"
             );
             return Err(clap::Error::raw(ErrorKind::InvalidValue, message));
@@ -62,6 +62,7 @@ mod tests {
             "kv export --prefix --token-file=app.token",
             "kv export --prefix -b shop",
             "kv backup create repo --prefix --full",
+            "kv backup create --prefix -- repo",
             "kv restore repo --prefix --json",
             "kv conflicts resolve cart --value --json",
         ] {
