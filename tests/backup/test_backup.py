@@ -419,6 +419,15 @@ def test_damage_of_a_deleted_value_spares_the_later_backups(cluster, pattern):
         site.kv("restore", "repo", "--backup", number, "--existing", "replace", exits=exits)
 
 
+def test_a_backup_names_the_large_value_that_it_cannot_reach(cluster):
+    site = cluster(3)
+    site.put_losable("film")
+    site.kill(["n3"])
+    for file in site.dir.glob("cluster/n2/log/fragments/*"):
+        file.unlink()
+    assert b"failed at film" in site.run(KV, "backup", "create", "repo", "--timeout", "1s", exits=3).stderr
+
+
 def test_the_advice_on_damaged_backups_works(cluster):
     site = cluster(1)
     for value in "123":
@@ -628,9 +637,10 @@ def test_a_prefix_that_selects_nothing_is_reported(cluster):
     site = cluster(1)
     site.kv("put", "greeting", "hello")
     site.kv("export", "all.jsonl")
-    # An unset variable lets the option take the next one as its value.
     for words in ["import", "all.jsonl"], ["export"]:
-        assert b"no key begins with" in site.run(KV, *words, "--prefix", "--json").stderr
+        assert b"no key begins with" in site.run(KV, *words, "--prefix", "-x").stderr
+        # An unset variable leaves the next option in the place of the value.
+        assert b"needs a value" in site.run(KV, *words, "--prefix", "--json", exits=2).stderr
 
 
 def test_a_directory_that_may_not_be_written_refuses_the_backup(cluster):

@@ -138,7 +138,7 @@ def test_a_prune_removes_half_written_files_of_an_unfinished_backup_after_its_ch
     assert [it.name for it in site.dir.glob("repo/3/*")] == ["Thumbs.db"]
 
 
-@pytest.mark.parametrize(("replaced", "kept"), [([], [3]), (["n1"], [1, 2, 3])])
+@pytest.mark.parametrize(("replaced", "kept"), [([], [3]), (["n1"], [1, 2, 3]), (["n1", "n2"], [1, 2, 3])])
 def test_a_backup_by_an_earlier_release_does_not_hide_a_loss(cluster, replaced, kept):
     site = cluster(3)
     site.load("default", ["a", "b", "c"])
@@ -148,8 +148,24 @@ def test_a_backup_by_an_earlier_release_does_not_hide_a_loss(cluster, replaced, 
     site.kv("backup", "create", "repo", "--full")
     remove_disks(site.dir / "repo/manifests/2")
     assert site.doc("backup", "prune", "repo", "--keep-full", 1)["kept"] == [1, 2]
-    site.kv("backup", "create", "repo", "--full")
+    assert site.doc("backup", "create", "repo", "--full").get("follows_loss", False) == (len(replaced) == 2)
     assert site.doc("backup", "prune", "repo", "--keep-full", 1)["kept"] == kept
+
+
+def test_a_backup_that_precedes_a_loss_keeps_the_one_with_what_it_has_left_out(cluster):
+    site = cluster(1)
+    site.load("default", range(30))
+    _, _, lose = site.put_losable("film")
+    site.kv("backup", "create", "repo")
+    lose()
+    site.kv("backup", "create", "repo", "--full", "--no-reuse", exits=7)
+    site.replace_disks(["n1"])
+    site.eventually("status")
+    site.load("default", range(30))
+    assert site.doc("backup", "create", "repo", "--full")["follows_loss"]
+    prune = "backup", "prune", "repo", "--keep-full", 1
+    assert site.doc(*prune)["kept"] == [1, 2, 3]
+    assert site.doc(*prune, "--accept-loss")["kept"] == [3]
 
 
 @pytest.mark.parametrize("change", ["put", "delete", "rollback", "old version", "import", "new bucket"])

@@ -280,6 +280,25 @@ fn report(
         .advise("kv repair ls names lost values, and kv repair key KEY the lost old versions of a key. kv backup prune keeps an older backup that has one."))
 }
 
+/// An earlier release records no disks, even between two backups of this one. A loss is then judged by the last disks that were recorded.
+async fn with_last_disks(
+    repository: &Repository,
+    numbers: &[u64],
+    mut manifest: Manifest,
+) -> Outcome<Manifest> {
+    for number in numbers.iter().rev().filter(|number| **number < manifest.number) {
+        if !manifest.disks.is_empty() {
+            break;
+        }
+        match Manifest::read(repository, *number).await {
+            // A prune may have removed it meanwhile.
+            Err(failure) if matches!(failure.code(), ExitCode::Damaged | ExitCode::NotFound) => {}
+            earlier => manifest.disks = earlier?.disks,
+        }
+    }
+    Ok(manifest)
+}
+
 /// Refuses a repository with another scope. Returns the newest manifest that is readable.
 async fn check_scope(
     repository: &Repository,
@@ -294,7 +313,7 @@ async fn check_scope(
             manifest => manifest?,
         };
         if manifest.scope == *scope {
-            return Ok(Some(manifest));
+            return with_last_disks(repository, numbers, manifest).await.map(Some);
         }
         let theirs = manifest.scope;
         let mut flags = String::new();

@@ -257,6 +257,7 @@ impl LossCheck<'_> {
     async fn count_values(&self, previous: &Manifest) -> Outcome<PreviousValues> {
         let mut values = PreviousValues::default();
         let now_ms = self.client.time_ms();
+        let saved_ms = began_in_cluster_time(previous, now_ms);
         for SavedBucket { bucket, .. } in &previous.buckets {
             let range = KeyRange {
                 client: self.client.clone(),
@@ -289,14 +290,22 @@ impl LossCheck<'_> {
                 }
                 if keys.len() == BATCH_KEYS {
                     let keys = std::mem::take(&mut keys);
-                    values.add_survivors(&range, keys, previous.began_ms, versioning).await?;
+                    values.add_survivors(&range, keys, saved_ms, versioning).await?;
                 }
             }
-            values.add_survivors(&range, keys, previous.began_ms, versioning).await?;
+            values.add_survivors(&range, keys, saved_ms, versioning).await?;
             values.add_expiring(&range, expiring).await;
         }
         Ok(values)
     }
+}
+
+/// An earlier release has dated its backup by this machine's clock. If that is slow, writes from before the backup would look newer.
+fn began_in_cluster_time(backup: &Manifest, cluster_ms: u64) -> u64 {
+    if !backup.is_of_earlier_release() {
+        return backup.began_ms;
+    }
+    backup.began_ms + cluster_ms.saturating_sub(units::now_ms())
 }
 
 /// Whether a bucket has the name of an `earlier` one, but was created since. A loss of disks resets the generation, so the rule counts too.

@@ -79,7 +79,7 @@ pub(super) async fn warn_of_losses(repository: &Repository, up_to: u64, output: 
 fn warn_of_loss(number: u64, output: Output) {
     let previous = number - 1;
     output.warn(&format!(
-        "the cluster may have lost writes before backup {number}. Backup {previous} may have keys and values that all later ones lack."
+        "the cluster may have lost writes before backup {number}. Backup {previous} or an earlier one may have keys and values that all later ones lack."
     ));
 }
 

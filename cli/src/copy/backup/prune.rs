@@ -311,11 +311,35 @@ async fn staying_for_losses(
     options: &PruneArguments,
     output: Output,
 ) -> Outcome<BTreeSet<u64>> {
+    let mut staying = with_left_out(repository, numbers, output).await?;
+    if options.accept_loss {
+        return Ok(staying);
+    }
+    let Some(oldest) = oldest_before_loss(repository, numbers, output).await? else {
+        return Ok(staying);
+    };
+    staying.insert(oldest);
+    // The loss may have taken the keys whose values that backup has left out. Later backups then do not name them.
+    let has_left_out = match Manifest::read(repository, oldest).await {
+        // The prune fails at a damaged backup that stays.
+        Err(failure) if failure.code() == ExitCode::Damaged => false,
+        manifest => manifest?.left_out() > 0,
+    };
+    if has_left_out {
+        let up_to_oldest = &numbers[..numbers.partition_point(|number| *number <= oldest)];
+        staying.extend(with_left_out(repository, up_to_oldest, output).await?);
+    }
+    Ok(staying)
+}
+
+/// The backups that have what the last of these has left out.
+async fn with_left_out(
+    repository: &Repository,
+    numbers: &[u64],
+    output: Output,
+) -> Outcome<BTreeSet<u64>> {
     let mut staying = with_last_copies(repository, numbers, output).await?;
     staying.extend(with_last_configurations(repository, numbers, output).await?);
-    if !options.accept_loss {
-        staying.extend(oldest_before_loss(repository, numbers, output).await?);
-    }
     Ok(staying)
 }
 
@@ -399,8 +423,8 @@ async fn with_last_copies(
     numbers: &[u64],
     output: Output,
 ) -> Outcome<BTreeSet<u64>> {
-    let (newest, older) = numbers.split_last().expect("there is a backup");
-    let newest = Chain::read(repository, *newest).await?;
+    let (last, older) = numbers.split_last().expect("there is a backup");
+    let newest = Chain::read(repository, *last).await?;
     let mut staying = BTreeSet::new();
     for saved in newest.manifests[0].buckets.iter().filter(|it| !it.left_out.is_empty()) {
         let name = &saved.bucket.name;
@@ -430,7 +454,7 @@ async fn with_last_copies(
             for (now, then) in std::mem::take(&mut open).into_iter().zip(earlier) {
                 if has_lost_value(&then, &now) {
                     let key = key_text(&now.key);
-                    output.warn(&format!("backup {number} stays: it has a value of {key} of bucket {name} that the newest backup could not read."));
+                    output.warn(&format!("backup {number} stays: it has a value of {key} of bucket {name} that backup {last} could not read."));
                     staying.insert(*number);
                 }
                 // This backup lacks a value of the key too, which an older one may have.
@@ -455,15 +479,15 @@ async fn with_last_configurations(
     numbers: &[u64],
     output: Output,
 ) -> Outcome<BTreeSet<u64>> {
-    let (newest, older) = numbers.split_last().expect("there is a backup");
-    let newest = Manifest::read(repository, *newest).await?;
+    let (last, older) = numbers.split_last().expect("there is a backup");
+    let newest = Manifest::read(repository, *last).await?;
     let mut staying = BTreeSet::new();
     for saved in newest.buckets.iter().filter(|it| it.is_configuration_left_out) {
         let name = &saved.bucket.name;
         for number in older.iter().rev() {
             let buckets = Manifest::read(repository, *number).await?.buckets;
             if buckets.iter().any(|it| it.bucket.name == *name && !it.is_configuration_left_out) {
-                output.warn(&format!("backup {number} stays: it has the S3 configuration of bucket {name}, which the newest backup could not read."));
+                output.warn(&format!("backup {number} stays: it has the S3 configuration of bucket {name}, which backup {last} could not read."));
                 staying.insert(*number);
                 break;
             }

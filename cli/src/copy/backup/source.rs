@@ -141,7 +141,10 @@ impl Source {
                     Err(failure) if failure.code() == ExitCode::Damaged => {
                         lost.push((self.range.name_version(key, &version, count), failure));
                     }
-                    Err(failure) => return Err(failure),
+                    Err(failure) => {
+                        let name = self.range.name_version(key, &version, count);
+                        return Err(failure.prefix(&format!("The backup failed at {name}. ")));
+                    }
                     Ok(()) => versions.push(version),
                 }
             }
