@@ -175,8 +175,7 @@ async fn attempt(
         buckets: saved,
     };
     let manifest = unless_overtaken(&repository, number, measured(manifest, chain).await).await?;
-    commit(&repository, &manifest, output).await?;
-    let manifest = check_committed(&repository, manifest).await?;
+    let manifest = commit(&repository, manifest, output).await?;
     warn_of_same_cluster(client, &options.location, &repository, number, output).await;
     report(&manifest, worst, progress, output)
 }
@@ -403,9 +402,10 @@ async fn check_source(
     Ok(())
 }
 
-async fn commit(repository: &Repository, manifest: &Manifest, output: Output) -> Outcome<()> {
+/// Writes the manifest, and returns it.
+async fn commit(repository: &Repository, manifest: Manifest, output: Output) -> Outcome<Manifest> {
     let number = manifest.number;
-    let content = Bytes::from(serde_json::to_vec(manifest).expect("its keys are text"));
+    let content = Bytes::from(serde_json::to_vec(&manifest).expect("its keys are text"));
     let file = format!("manifests/{number}");
     // A store that ignores the put's condition would replace the other run's manifest.
     if repository.has_manifest(number).await == Ok(true) {
@@ -421,7 +421,7 @@ async fn commit(repository: &Repository, manifest: &Manifest, output: Output) ->
             "{failure}. The backup is complete, but the loss of its manifest would not be noticed."
         ));
     }
-    Ok(())
+    check_committed(repository, manifest).await
 }
 
 /// A `prune --unfinished` removes files until it sees the manifest. It looks for that once more at its end, and this looks for the files
