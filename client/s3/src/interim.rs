@@ -1,17 +1,22 @@
 //! Sends `100 Continue` for a request without a body, as Amazon does. `hyper` sends it only when a body is read.
 //!
-//! Without it, boto3 takes the next one on the connection for a response, and libs3 gives up on a copy after a second.
+//! Without it, boto3 takes the next one on the connection for a response, and libs3 gives up on a copy after a second. With it, libs3 ignores
+//! the copy's result. So a request like that of libs3, which has no length, gets it only if its answer is slow.
 
 use std::io::{self, IoSlice};
 use std::pin::Pin;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::task::{Context, Poll, ready};
+use std::time::Duration;
 
 use hyper::body::{Body as _, Incoming};
-use hyper::header::EXPECT;
+use hyper::header::{CONTENT_LENGTH, EXPECT};
 use hyper::{Request, Version};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::sync::Notify;
+use tokio::time::timeout;
+
+use crate::limits;
 
 const CONTINUE: &[u8] = b"HTTP/1.1 100 Continue\r\n\r\n";
 
@@ -23,16 +28,37 @@ pub(crate) struct Interim {
     sent: Notify,
 }
 
+/// After what time this request gets the interim response; `None` if it needs none from here.
+pub(crate) fn delay_for(request: &Request<Incoming>) -> Option<Duration> {
+    let expected = request.headers().get(EXPECT);
+    let is_expected =
+        expected.is_some_and(|it| it.as_bytes().eq_ignore_ascii_case(b"100-continue"));
+    if !is_expected || !request.body().is_end_stream() || request.version() != Version::HTTP_11 {
+        return None;
+    }
+    if request.headers().contains_key(CONTENT_LENGTH) {
+        Some(Duration::ZERO)
+    } else {
+        Some(limits::LATE_CONTINUE)
+    }
+}
+
 impl Interim {
-    /// Returns once the request may be answered.
-    pub(crate) async fn send_if_expected(&self, request: &Request<Incoming>) {
-        let expected = request.headers().get(EXPECT);
-        let is_expected =
-            expected.is_some_and(|it| it.as_bytes().eq_ignore_ascii_case(b"100-continue"));
-        if is_expected && request.body().is_end_stream() && request.version() == Version::HTTP_11 {
-            self.unsent.store(CONTINUE.len(), Ordering::Relaxed);
-            self.sent.notified().await;
+    /// Returns the result of `answer`. The interim response precedes it, unless it is ready within the `delay`.
+    pub(crate) async fn precede<T>(
+        &self,
+        delay: Option<Duration>,
+        mut answer: Pin<&mut impl Future<Output = T>>,
+    ) -> T {
+        let Some(delay) = delay else { return answer.await };
+        if !delay.is_zero()
+            && let Ok(response) = timeout(delay, &mut answer).await
+        {
+            return response;
         }
+        self.unsent.store(CONTINUE.len(), Ordering::Relaxed);
+        self.sent.notified().await;
+        answer.await
     }
 }
 

@@ -48,6 +48,9 @@ pub(crate) const XML_NODES: u32 = 250_000;
 /// The distinct namespace prefixes of an XML body. SDKs use one or two.
 pub(crate) const XML_NAMESPACES: usize = 8;
 
+/// How long a request without a length waits for `100 Continue`. curl waits for that for a second.
+pub(crate) const LATE_CONTINUE: Duration = Duration::from_millis(500);
+
 /// How long a copy runs before the gateway answers 200 and sends blanks, as S3 does, and the interval of the blanks.
 pub(crate) const KEEP_ALIVE: Duration = Duration::from_secs(1);
 

@@ -24,7 +24,7 @@ use tokio::time::{Sleep, interval, sleep, timeout};
 
 use crate::catalog::{Catalog, lock};
 use crate::http::Router;
-use crate::interim::{Interim, WithInterim};
+use crate::interim::{self, Interim, WithInterim};
 use crate::memory::{Memory, ReadBuffer};
 use crate::metrics::{self, Metrics};
 use crate::tls::{Tls, TlsAcceptor};
@@ -186,9 +186,9 @@ impl Connection {
         let interim = &Interim::default();
         let buffer = &self.buffer;
         let service = service_fn(|request: Request<Incoming>| async move {
-            interim.send_if_expected(&request).await;
+            let delay = interim::delay_for(&request);
             let body_bytes = request.body().size_hint().upper();
-            let mut response = router.answer(request, peer).await;
+            let mut response = interim.precede(delay, pin!(router.answer(request, peer))).await;
             if !buffer.may_keep(body_bytes) {
                 response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
             }

@@ -219,6 +219,27 @@ def test_a_request_without_a_body_gets_the_continue_that_it_expects(s3, bucket):
             assert re.findall(rb"HTTP/1.1 (\d+)", answers.read()) == [b"100", b"403"] * 2
 
 
+def test_a_copy_without_a_length_gets_the_continue_only_if_it_is_slow():
+    with Site() as site:
+        s3 = client(site.cluster(1).gateway()["endpoint"], site.key)
+        s3.create_bucket(Bucket="files")
+        s3.put_object(Bucket="files", Key="original", Body=b"small")
+        copy = {"Bucket": "files", "Key": "copy", "CopySource": "files/original"}
+        url = urlsplit(s3.generate_presigned_url("copy_object", copy))
+        head = f"PUT {url.path}?{url.query} HTTP/1.1\r\nHost: {url.netloc}\r\nx-amz-copy-source: files/original\r\n"
+
+        def statuses():
+            with socket.create_connection((url.hostname, url.port), timeout=60) as connection:
+                connection.sendall(f"{head}Expect: 100-continue\r\nConnection: close\r\n\r\n".encode())
+                with connection.makefile("rb") as answers:
+                    return re.findall(rb"HTTP/1.1 (\d+)", answers.read())
+
+        # On a busy machine, any one copy may be slow.
+        until(lambda: statuses() == [b"200"])
+        site.impair_only_node(sync_ms=1_000)
+        until(lambda: statuses() == [b"100", b"200"])
+
+
 def test_a_listing_without_a_delimiter_has_no_encoded_next_marker(site, s3, bucket):
     for key in "a", "b c", "d":
         s3.put_object(Bucket=bucket, Key=key)
