@@ -16,7 +16,7 @@ import time
 import botocore
 import pytest
 from harness import KV, MIB, client, code, metrics, until
-from support import Writers, change, contents, fill
+from support import Writers, change, contents, fill, paused
 
 
 def stop(mirror):
@@ -1206,6 +1206,77 @@ def test_a_key_that_is_kept_after_an_upgrade_stays_kept_until_it_is_restored(clu
     east.kv(*mirror, exits=7)
     assert west.kv("get", "cart") == b"after the restore"
     assert west.kv("get", "note") == b"v"
+
+
+def test_a_key_that_is_kept_with_its_bucket_stays_kept_when_the_settings_are_corrected(cluster):
+    east, west = cluster(1), cluster(1)
+    mirror = "mirror", *west.as_target(), "--once"
+    east.kv("bucket", "create", "shop", "--ttl", "300d")
+    east.load("shop", ["cart", "first", "second"])
+    east.kv(*mirror)
+    forget_disks(east)
+    east.kv("delete", "cart", "-b", "shop")
+    east.kv("bucket", "set", "shop", "--ttl", "1d")
+    east.kv(*mirror, exits=7)
+    east.kv("bucket", "set", "shop", "--ttl", "300d")
+    east.kv("put", "cart", "after the loss", "-b", "shop")
+    east.kv(*mirror, exits=7)
+    assert west.kv("get", "cart", "-b", "shop") == b"v"
+
+
+def test_a_scan_does_not_overlook_a_kept_key_whose_change_is_queued(cluster):
+    east, west = cluster(1), cluster(1)
+    mirror = "mirror", *west.as_target(), "--once"
+    east.load("default", ["report", *range(3_000)])
+    east.kv(*mirror)
+    forget_disks(east)
+    east.kv("delete", "report")
+    east.kv(*mirror, exits=7)
+    # The scan first copies these changes. Meanwhile the key waits behind the other large values.
+    east.load("default", ["report", *range(3_000)], "changed")
+    west.impair_only_node(sync_ms=100)
+    value, bucket = os.urandom(MIB + 1), east.connect().bucket()
+    running = east.spawn(KV, *mirror)
+    with paused(running, lambda: west.kv("get", 0) == b"changed"):
+        for key in [*(b"large-%d" % number for number in range(24)), b"report"]:
+            bucket.put(key, value)
+    assert running.wait(120) == 7
+    assert west.kv("get", "report") == b"v"
+
+
+def test_a_new_write_does_not_replace_a_key_whose_delete_was_refused_after_an_upgrade(cluster):
+    east, west = cluster(1), cluster(1)
+    mirror = "mirror", *west.as_target(), "--once"
+    east.load("default", ["stays", *range(20)])
+    east.kv(*mirror)
+    forget_disks(east)
+    east.kv("delete", *range(20))
+    east.kv(*mirror, exits=5)
+    east.kv("put", 0, "after the loss")
+    east.kv(*mirror, exits=5)
+    assert west.kv("get", 0) == b"v"
+
+
+def test_a_new_write_does_not_replace_a_key_of_a_bucket_that_was_missing_after_an_upgrade(cluster):
+    east, west = cluster(1), cluster(1)
+    mirror = "mirror", *west.as_target(), "--once"
+    east.kv("bucket", "create", "shop")
+    east.kv("put", "cart", "milk", "-b", "shop")
+    east.kv(*mirror)
+    forget_disks(east)
+    east.kv("bucket", "delete", "shop", "--force", "--yes")
+    east.kv(*mirror, exits=7)
+    # After the loss of a catalog, a new bucket can have the generation of the old one.
+    (east.dir / "mirror-state/shop.generation").unlink()
+    east.kv("bucket", "create", "shop")
+    east.kv("put", "cart", "tea", "-b", "shop")
+    for _ in range(2):
+        east.kv(*mirror, exits=7)
+        assert west.kv("get", "cart", "-b", "shop") == b"milk"
+    east.kv(*mirror, "--overwrite")
+    east.kv("put", "cart", "bread", "-b", "shop")
+    east.kv(*mirror)
+    assert west.kv("get", "cart", "-b", "shop") == b"bread"
 
 
 def test_the_first_run_after_an_upgrade_keeps_settings_that_differ(cluster):

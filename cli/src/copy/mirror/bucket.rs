@@ -94,6 +94,8 @@ pub(super) struct Marks {
     pub(super) damaged: BTreeSet<Key>,
     /// They may show an [earlier loss](super::earlier_loss).
     pub(super) suspects_earlier_loss: bool,
+    /// The source has lacked the whole bucket since the last scan, so any key that differs may be lost.
+    pub(super) was_missing: bool,
     /// When the last scan began that has compared the keys that both clusters have, in this run or an earlier one.
     pub(super) compared_ms: u64,
     /// A scan of this run is complete, so it has found every key that must be kept.
@@ -574,11 +576,15 @@ impl BucketMirror {
         copy: Option<&KeyState>,
         read_at: Instant,
     ) -> Outcome<Option<Lost>> {
-        if self.only_compares || self.may_have_lost_writes(read_at).await? {
-            return Ok(Some(Lost::Key(self.name_of(&entry.key))));
+        let name = || self.name_of(&entry.key);
+        if !self.only_compares && self.may_have_lost_writes(read_at).await? {
+            return Ok(Some(Lost::Key(name())));
         }
-        let may_have_gone_back = copy.is_some_and(|copy| self.may_have_gone_back(entry, copy));
-        Ok(may_have_gone_back.then(|| Lost::Earlier(self.name_of(&entry.key))))
+        // Such a key must stay kept after the bucket's settings are corrected.
+        if copy.is_some_and(|copy| self.may_have_gone_back(entry, copy)) {
+            return Ok(Some(Lost::Earlier(name())));
+        }
+        Ok(self.only_compares.then(|| Lost::Key(name())))
     }
 
     async fn may_have_lost_writes(&self, read_at: Instant) -> Outcome<bool> {

@@ -11,18 +11,22 @@ use kvorum_protocol::message::{KeyState, KeyVersions};
 
 use crate::copy::disks::Disks;
 use crate::copy::mirror::bucket::BucketMirror;
-use crate::copy::mirror::state::age_ms;
+use crate::copy::mirror::key_file::KeyFile;
+use crate::copy::mirror::state::{age_ms, remove_if_present};
 use crate::copy::scan::is_lasting;
 use crate::copy::write_times::WriteTimes;
-use crate::terminal::failure::Outcome;
+use crate::terminal::failure::{Failure, Outcome};
+use crate::terminal::files::read_state;
 
 impl BucketMirror {
     /// Call this with the source's disks before the first copy, and at the start of each scan.
     pub(super) fn suspect_earlier_loss(&self, disks: &Disks) -> Outcome<()> {
         // Write times follow the source's clock, which may differ from this machine's.
         let compared_ms = self.source.client.time_ms().saturating_sub(age_ms(&self.pairs)?);
+        let was_missing = read_state(&self.pairs.with_extension("missing"))?.is_some();
         let mut marks = self.marks();
-        marks.suspects_earlier_loss = !self.only_compares && self.guard.may_have_missed_loss(disks);
+        marks.was_missing = was_missing;
+        marks.suspects_earlier_loss = self.guard.may_have_missed_loss(disks);
         marks.compared_ms = compared_ms;
         Ok(())
     }
@@ -40,10 +44,10 @@ impl BucketMirror {
         if !is_lasting(&copy.versions, self.copier.target.range.client.time_ms()) {
             return false;
         }
-        if self.kept.contains(&entry.key) {
+        let marks = self.marks();
+        if marks.was_missing || self.kept.contains(&entry.key) {
             return true;
         }
-        let marks = self.marks();
         let is_new_change = marks.knows_kept_keys && !marks.scanned.contains(&entry.key);
         if is_new_change {
             return false;
@@ -53,11 +57,29 @@ impl BucketMirror {
             || !times.explain_difference(&copied_times, marks.compared_ms, versioning)
     }
 
+    /// Call this before a scan refuses to delete the `extra` keys. It has not judged them, but a new write must not replace them either.
+    pub(super) fn keep_refused_deletes(&self, extra: &mut KeyFile) -> Outcome<()> {
+        if !self.marks().suspects_earlier_loss {
+            return Ok(());
+        }
+        let unreadable =
+            |error| Failure::file("read the keys of a scan beside", &self.pairs, &error);
+        for keys in extra.batches().map_err(unreadable)? {
+            self.kept.add(keys.map_err(unreadable)?.iter())?;
+        }
+        Ok(())
+    }
+
     /// Call this after a complete scan that began with these disks.
     pub(super) fn judge_earlier_loss(&self, disks: &Disks, has_kept_keys: bool) -> Outcome<()> {
         self.kept.save(has_kept_keys)?;
         self.marks().knows_kept_keys = true;
-        if self.marks().suspects_earlier_loss && !has_kept_keys {
+        // Each key that differs is now saved as kept.
+        if self.marks().scanned.is_empty() {
+            remove_if_present(&self.pairs.with_extension("missing"))?;
+            self.marks().was_missing = false;
+        }
+        if self.marks().suspects_earlier_loss && !has_kept_keys && !self.only_compares {
             self.guard.rule_out_missed_loss(disks)?;
             self.suspect_earlier_loss(disks)?;
         }

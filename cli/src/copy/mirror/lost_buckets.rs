@@ -35,7 +35,10 @@ impl Mirror<'_> {
                 Ok(false) => self.forget_deleted_bucket(&name, &disks)?,
                 Ok(true) if self.options.accepts_losses() => self.state.accept_absence(&name)?,
                 Ok(true) | Err(_) if self.state.is_absence_accepted(&name)? => {}
-                Ok(true) => self.status.note_stopped(&name, Stopped::Missing),
+                Ok(true) => {
+                    self.state.note_missing(&name)?;
+                    self.status.note_stopped(&name, Stopped::Missing);
+                }
                 // A single run has no next comparison, so it repeats this one.
                 Err(failure) if self.options.once && !self.options.overwrite => {
                     return Err(failure);

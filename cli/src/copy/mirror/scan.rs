@@ -135,6 +135,7 @@ impl BucketMirror {
             let counts = self.count_deletes(&mut found).await.map_err(unwritable)?;
             for deletes in [counts.all, counts.older] {
                 if self.are_too_many(deletes).await {
+                    self.keep_refused_deletes(&mut found.extra)?;
                     return Err(self.refusal(deletes, self.guard.loss(&disks)));
                 }
             }
@@ -365,14 +366,22 @@ impl BucketMirror {
         }
     }
 
+    /// Retains the keys that a scan may copy itself. The others are in the queue because of a reported change. They are marked too, or
+    /// the scan could end without a difference while one of them has yet to show a loss.
+    fn claim(&self, keys: &mut Vec<Key>) {
+        // No key is finished while the marks are locked.
+        let mut marks = self.marks();
+        marks.scanned.extend(keys.iter().cloned());
+        keys.retain(|key| self.changes.queue().claim(key));
+    }
+
     /// Copies a scan's keys, and adds those that then read as equal to `pairs`.
     pub(super) async fn copy_listed(
         self: Arc<Self>,
         mut keys: Vec<Key>,
         mut pairs: Vec<Pair>,
     ) -> Vec<Pair> {
-        keys.retain(|key| self.changes.queue().claim(key));
-        self.marks().scanned.extend(keys.iter().cloned());
+        self.claim(&mut keys);
         let mut small = self.copy(keys, false).await;
         let large = join_all(small.large.drain(..).map(|key| self.clone().copy_large(key))).await;
         for Copied { equal, written, .. } in large.into_iter().chain([small]) {

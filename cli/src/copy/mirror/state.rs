@@ -5,7 +5,7 @@
 //! source's bucket that the target's is a copy of, and `BUCKET.target` that of the copy. `BUCKET.disks` has the ids of the source's disks
 //! that have the bucket's keys, and `BUCKET.catalog-disks` of those that have its settings. `BUCKET.target-disks` has the target's.
 //! `BUCKET.created` has the keys that were [created](super::created) in the target before a scan had counted its deletes, and
-//! `BUCKET.kept` those that it [keeps](super::kept) after an upgrade.
+//! `BUCKET.kept` those that it [keeps](super::kept) after an upgrade. `BUCKET.missing` exists if the source has lacked the whole bucket.
 //! `BUCKET.absent` exists once the operator has accepted that the source may have lost the bucket, and `BUCKET.doubt` while it may have lost an
 //! S3 configuration that the mirror could not read.
 
@@ -179,8 +179,14 @@ impl State {
         Complete::deleted().save(&self.catalog_disks(bucket))
     }
 
+    /// Records that the source may have lost this bucket. A new one of its name may look like the old one.
+    pub(super) fn note_missing(&self, bucket: &BucketName) -> Outcome<()> {
+        write_if_changed(&self.path(bucket).with_extension("missing"), b"missing")
+    }
+
     /// Records that the operator has accepted a source that may have lost this bucket.
     pub(super) fn accept_absence(&self, bucket: &BucketName) -> Outcome<()> {
+        remove_if_present(&self.path(bucket).with_extension("missing"))?;
         write_if_changed(&self.path(bucket).with_extension("absent"), b"accepted")
     }
 
@@ -210,7 +216,7 @@ impl State {
         if self.knows(bucket) {
             Complete::default().save(&self.disks(bucket)?)?;
         }
-        for extension in ["target-disks", "kept", "absent", "doubt", "catalog-disks"] {
+        for extension in ["target-disks", "kept", "missing", "absent", "doubt", "catalog-disks"] {
             remove_if_present(&self.path(bucket).with_extension(extension))?;
         }
         Ok(())
@@ -259,7 +265,7 @@ pub(super) fn age_ms(pairs: &Path) -> Outcome<u64> {
 
 /// The files that have the extension of a bucket's state.
 fn bucket_files(directory: &Path) -> io::Result<Vec<PathBuf>> {
-    const EXTENSIONS: [&str; 11] = [
+    const EXTENSIONS: [&str; 12] = [
         "pairs",
         "new",
         "generation",
@@ -269,6 +275,7 @@ fn bucket_files(directory: &Path) -> io::Result<Vec<PathBuf>> {
         "target-disks",
         "created",
         "kept",
+        "missing",
         "absent",
         "doubt",
     ];
