@@ -419,6 +419,21 @@ def test_damage_of_a_deleted_value_spares_the_later_backups(cluster, pattern):
         site.kv("restore", "repo", "--backup", number, "--existing", "replace", exits=exits)
 
 
+@pytest.mark.parametrize(("pattern", "intact"), [("2/*/data-*", [1, 2, 3]), ("1/*/keys-*", [3])])
+def test_damage_of_deletes_or_of_a_deleted_bucket_spares_the_later_backups(cluster, pattern, intact):
+    site = cluster(1)
+    site.kv("bucket", "create", "old")
+    site.load("old", ["a", "b"])
+    site.kv("backup", "create", "repo")
+    for command in "delete a -b old", "bucket delete old --force --yes":
+        site.kv(*command.split())
+        site.kv("backup", "create", "repo")
+    next(site.dir.glob(f"repo/{pattern}")).write_bytes(b"damaged")
+    assert site.doc("backup", "verify", "repo", exits=7)["intact"] == intact
+    for number in intact:
+        site.kv("restore", "repo", "--backup", number, "--existing", "replace")
+
+
 def test_a_backup_names_the_large_value_that_it_cannot_reach(cluster):
     site = cluster(3)
     site.put_losable("film")

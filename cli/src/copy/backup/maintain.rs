@@ -11,6 +11,7 @@ use serde_json::json;
 use crate::copy::backup::chain::{Chain, Chunk, Counts, Manifest, Parts, parts_of};
 use crate::copy::backup::choice::Choice;
 use crate::copy::backup::repository::Repository;
+use crate::copy::scan::ABSENT;
 use crate::terminal::exit_code::ExitCode;
 use crate::terminal::failure::{Failure, Outcome};
 use crate::terminal::output::{Align, Output, Step, Table, units};
@@ -120,9 +121,9 @@ pub(super) struct Report {
 }
 
 impl Report {
-    /// Fails if any of the backups is damaged.
+    /// Fails if any file is damaged, even one that no restore reads.
     pub(super) fn verdict(self) -> Outcome<()> {
-        if self.damaged.is_empty() {
+        if self.damaged.is_empty() && self.faults.is_empty() {
             return Ok(());
         }
         let others = if self.is_partial {
@@ -157,8 +158,8 @@ pub(super) async fn check(
         repository,
         parts: BTreeMap::new(),
         faults: BTreeSet::new(),
-        has_lists: false,
-        lost_keys: BTreeMap::new(),
+        has_manifests: false,
+        damage: BTreeMap::new(),
         previous_began_ms: None,
     };
     let mut intact = Vec::new();
@@ -193,68 +194,82 @@ struct Check<'a> {
     /// Whether each part's file is intact.
     parts: BTreeMap<String, bool>,
     faults: BTreeSet<String>,
-    /// Whether the current chain's manifests and lists are intact so far. Every later backup of the chain needs them.
-    has_lists: bool,
-    /// The keys whose latest values in the current chain are damaged. A later backup may change or delete them.
-    lost_keys: BTreeMap<BucketName, BTreeSet<Key>>,
+    /// Whether the current chain's manifests are intact so far.
+    has_manifests: bool,
+    damage: BTreeMap<BucketName, BucketDamage>,
     /// When the last backup that could be read began.
     previous_began_ms: Option<u64>,
+}
+
+/// What a restore of a bucket from the current chain would miss.
+#[derive(Default)]
+struct BucketDamage {
+    /// A list of keys or parts is damaged. Every later backup of the chain needs it.
+    lacks_list: bool,
+    /// The keys whose latest values are damaged. A later backup may change or delete them.
+    keys: BTreeSet<Key>,
 }
 
 impl Check<'_> {
     /// Returns whether a restore of the backup finds all that it reads.
     async fn backup(&mut self, number: u64, output: Output) -> Outcome<bool> {
         let repository = self.repository;
-        let Some(manifest) = self.note_list(Manifest::read(repository, number).await)? else {
+        let Some(manifest) = self.note(Manifest::read(repository, number).await)? else {
+            self.has_manifests = false;
             return Ok(false);
         };
         if manifest.is_full {
-            self.has_lists = true;
-            self.lost_keys.clear();
+            self.has_manifests = true;
+            self.damage.clear();
         }
         if let Some(began_ms) = self.previous_began_ms.replace(manifest.began_ms)
-            && self.has_lists
+            && self.has_manifests
         {
-            self.note_list(manifest.check_continues(repository, began_ms))?;
+            self.has_manifests =
+                self.note(manifest.check_continues(repository, began_ms))?.is_some();
         }
         let step = Step::begin(
             output,
             &format!("Backup {number}"),
             manifest.counts.changed + manifest.counts.deleted,
         );
-        let mut has_values = true;
+        let mut is_intact = self.has_manifests;
         for saved in &manifest.buckets {
-            let Some(parts) = self.note_list(saved.read_parts(repository).await)? else { continue };
-            let mut lost = self.lost_keys.remove(&saved.bucket.name).unwrap_or_default();
-            for chunk in &saved.chunks {
-                self.chunk(chunk, &parts, &mut lost, &step).await?;
+            let mut damage = self.damage.remove(&saved.bucket.name).unwrap_or_default();
+            match self.note(saved.read_parts(repository).await)? {
+                Some(parts) => {
+                    for chunk in &saved.chunks {
+                        self.chunk(chunk, &parts, &mut damage, &step).await?;
+                    }
+                }
+                None => damage.lacks_list = true,
             }
-            has_values &= lost.is_empty();
-            self.lost_keys.insert(saved.bucket.name.clone(), lost);
+            is_intact &= !damage.lacks_list && damage.keys.is_empty();
+            self.damage.insert(saved.bucket.name.clone(), damage);
         }
-        let is_intact = self.has_lists && has_values;
         if is_intact {
             step.end("intact");
         }
         Ok(is_intact)
     }
 
-    /// Reads a chunk with its large values, and updates the `lost` keys of its bucket.
+    /// Reads a chunk with its large values, and updates the `damage` of its bucket.
     async fn chunk(
         &mut self,
         chunk: &Chunk,
         parts: &Parts,
-        lost: &mut BTreeSet<Key>,
+        damage: &mut BucketDamage,
         step: &Step,
     ) -> Outcome<()> {
         let repository = self.repository;
-        let keys = self.note_list(chunk.keys.entries::<(Key, u128)>(repository).await)?;
+        let keys = self.note(chunk.keys.entries::<(Key, u128)>(repository).await)?;
         let entries = self.note(chunk.data.entries::<KeyVersions>(repository).await)?;
-        for (key, _) in keys.unwrap_or_default() {
-            if entries.is_some() {
-                lost.remove(&key);
+        damage.lacks_list |= keys.is_none();
+        for (key, digest) in keys.unwrap_or_default() {
+            if entries.is_some() || digest == ABSENT {
+                damage.keys.remove(&key);
             } else {
-                lost.insert(key.detached());
+                damage.keys.insert(key.detached());
             }
         }
         for entry in entries.unwrap_or_default() {
@@ -265,19 +280,12 @@ impl Check<'_> {
                     self.parts.insert(file.clone(), is_intact);
                 }
                 if !self.parts[&file] {
-                    lost.insert(entry.key.detached());
+                    damage.keys.insert(entry.key.detached());
                 }
             }
             step.advance(1);
         }
         Ok(())
-    }
-
-    /// Like [`Check::note`], for a manifest or a list of keys or parts.
-    fn note_list<T>(&mut self, read: Outcome<T>) -> Outcome<Option<T>> {
-        let read = self.note(read)?;
-        self.has_lists &= read.is_some();
-        Ok(read)
     }
 
     /// Records damage. Any other error ends the check.
