@@ -193,6 +193,19 @@ def test_a_prune_keeps_a_backup_from_before_the_upgrade_if_keys_are_missing_or_o
     assert site.doc("backup", "prune", "repo", "--keep-full", 1)["kept"] == ([2] if change == "put" else [1, 2])
 
 
+def test_a_value_that_was_left_out_before_an_upgrade_is_not_taken_for_deleted(cluster):
+    site = cluster(1)
+    _, _, lose = site.put_losable("film")
+    site.kv("backup", "create", "repo")
+    lose()
+    site.kv("backup", "create", "repo", "--full", "--no-reuse", exits=7)
+    for number in 1, 2:
+        remove_disks(site.dir / f"repo/manifests/{number}")
+    site.kv("delete", "film")
+    site.kv("backup", "create", "repo", "--full")
+    assert site.doc("backup", "prune", "repo", "--keep-full", 1)["kept"] == [1, 2, 3]
+
+
 def test_a_prune_does_not_count_a_backup_whose_file_was_cut_short(cluster):
     site = cluster(1)
     site.load("default", range(200))

@@ -115,9 +115,12 @@ impl LossCheck<'_> {
         let may_be_emptied = self.check_number_of_keys(previous)?;
         let is_unknown = losses.contains(&Loss::Unknown);
         if may_be_lost {
+            // Its disks are then those of the last backup that has recorded any.
+            let or_earlier =
+                if previous.is_of_earlier_release() { " or an earlier one" } else { "" };
             self.output.warn(&format!(
-                "enough disks or nodes have changed since backup {number} to lose writes, so this backup may have older values than that one. \
-                 Do not prune backup {number} before you have checked the data. kv backup prune keeps it until you give --accept-loss."
+                "enough disks or nodes have changed since backup {number}{or_earlier} to lose writes, so this backup may have older values than that one. \
+                 Do not prune backup {number}{or_earlier} before you have checked the data. kv backup prune keeps it until you give --accept-loss."
             ));
         } else if is_unknown {
             // The next backup compares the disks with this one's, so it could not find the loss either.
@@ -164,6 +167,8 @@ impl LossCheck<'_> {
         };
         let lacks_keys = match values {
             _ if previous.buckets.iter().any(is_replaced) => true,
+            // It may have no entry for such a key, whose last copy is in an older backup.
+            _ if previous.buckets.iter().any(|it| !it.left_out.is_empty()) => true,
             Some(values) => values.surviving + values.corrupt < values.lasting || values.older > 0,
             None => previous.counts.keys > 0,
         };
