@@ -555,10 +555,12 @@ impl BucketMirror {
         if !is_equal
             && let Some(lost) = self.possible_loss(&entry, theirs.as_ref(), read_at).await?
         {
-            // If the source may have lost its settings, the history may be one that it has had too.
+            // If the source may have lost its versioning, it may have had the target's further versions too.
+            let may_lack_versions =
+                |copy: &KeyState| self.only_compares && copy.versions.len() > entry.versions.len();
             if !is_damaged
-                && !self.only_compares
                 && let Some(theirs) = &theirs
+                && !may_lack_versions(theirs)
                 && self.copier.differs_only_in_own_history(&entry, theirs).await == Ok(true)
             {
                 return Ok(Step::Skip([ours.digest, theirs.digest]));
