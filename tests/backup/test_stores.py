@@ -348,6 +348,22 @@ def test_a_prune_removes_the_files_of_an_unfinished_backup_only_on_request(site,
     site.kv("backup", "verify", "s3://backups/kv/1")
 
 
+def test_verify_reports_no_damage_if_a_prune_takes_a_file_that_has_only_deletes(site, store):
+    site.kv("put", "brief", "x")
+    site.kv("backup", "create", "s3://backups/kv")
+    site.kv("delete", "brief")
+    site.kv("backup", "create", "s3://backups/kv")
+    site.kv("backup", "create", "s3://backups/kv", "--full")
+
+    def prune_first(method, path):
+        if method == "GET" and "kv/2/" in path and "/data-" in path:
+            store.fault = lambda *_: None
+            site.kv("backup", "prune", "s3://backups/kv", "--keep-full", 1)
+
+    store.fault = prune_first
+    assert site.doc("backup", "verify", "s3://backups/kv")["intact"] == [1, 3]
+
+
 def test_a_prune_notices_that_accepted_deletes_remove_nothing(site, store):
     for _ in range(2):
         site.kv("backup", "create", "s3://backups/kv", "--full")

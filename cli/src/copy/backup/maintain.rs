@@ -166,15 +166,19 @@ pub(super) async fn check(
     let mut damaged = Vec::new();
     for number in numbers {
         let faults = check.faults.clone();
-        if check.backup(number, output).await? {
-            intact.push(number);
-        } else if !repository.is_pruned(number).await {
-            damaged.push(number);
-        } else if only == Some(number) {
-            return Err(repository.pruned(number));
-        } else {
+        let is_intact = check.backup(number, output).await?;
+        // A prune may also have removed a file that no restore reads.
+        let has_faults = !is_intact || check.faults != faults;
+        if has_faults && repository.is_pruned(number).await {
+            if only == Some(number) {
+                return Err(repository.pruned(number));
+            }
             output.remark(&format!("kv: backup {number} was pruned meanwhile"));
             check.faults = faults;
+        } else if is_intact {
+            intact.push(number);
+        } else {
+            damaged.push(number);
         }
     }
     Ok(Report { intact, damaged, faults: check.faults, is_partial: only.is_some() })
