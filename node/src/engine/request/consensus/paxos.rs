@@ -100,7 +100,7 @@ enum Phase {
     Reading,
     /// A get compares that record with the digests of a bare majority.
     Comparing { own: Own, asked: Owners },
-    /// A write waits for a majority to confirm the bucket's settings.
+    /// A majority is asked to confirm the bucket's settings, or that this node is still a member.
     Confirming,
     /// The local store takes a step.
     Stepping,
@@ -189,11 +189,17 @@ impl Paxos {
         {
             return self.confirm(turn);
         }
+        // Tombstone GC continues without a lost node. Its floor then gives it too low a ballot, and even a get would offer a state that
+        // the other owners have removed. No peer confirms such a node.
+        let may_be_outdated = proposes || turn.peers.has_started_with_records;
+        if may_be_outdated
+            && !turn.peers.has_confirmed_epoch
+            && turn.view.knows(Features::CATALOG).is_ok()
+        {
+            return self.confirm(turn);
+        }
         if proposes {
-            // Tombstone GC continues without a lost node, whose floor then gives it too low a ballot. No peer confirms such a node.
-            let may_be_lost = !turn.peers.has_confirmed_epoch;
-            let can_confirm = || turn.view.knows(Features::CATALOG).is_ok();
-            return if may_be_lost && can_confirm() { self.confirm(turn) } else { self.step(turn) };
+            return self.step(turn);
         }
         turn.wake_at(self.deadline_ns);
         let (token, key) = (turn.token, self.place.key.clone());
