@@ -9,8 +9,8 @@
 //! applies to a tombstone that the others have already removed. The next write of the key clears the damage; a delete finds nothing to
 //! delete.
 //!
-//! An index rebuild takes the key of a corrupt record from that record, so the key may be corrupt too. If it does not hash to its
-//! partition, no client can write it, and its entry is removed.
+//! An index rebuild takes the key of a corrupt record from that record, so the key may be corrupt too. No client can write a
+//! key that does not hash to its partition, so its entry is removed. The same goes for a key of an unknown bucket that no node has.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -103,9 +103,7 @@ impl CorruptionRepair {
     /// Asks the other owners, if the scheduler allows it.
     fn begin(&mut self, turn: &mut Turn<'_>) -> Progress {
         if self.has_corrupt_key(turn) {
-            self.phase = AttemptPhase::Writing { is_complete: true, is_absent: true };
-            turn.store(StoreRequest::Remove { token: turn.token, key: self.key.clone() });
-            return Progress::Waiting;
+            return self.remove(turn);
         }
         // A former owner removes the record instead. A repair could recreate it after the handover.
         if !turn.view.owners(self.key.class, self.key.partition).contains(&turn.me) {
@@ -120,6 +118,13 @@ impl CorruptionRepair {
 
     fn has_corrupt_key(&self, turn: &Turn<'_>) -> bool {
         turn.view.layout().partitions().partition_of(self.key.key_hash()) != self.key.partition
+    }
+
+    /// Removes the entry of a corrupt key.
+    fn remove(&mut self, turn: &mut Turn<'_>) -> Progress {
+        self.phase = AttemptPhase::Writing { is_complete: true, is_absent: true };
+        turn.store(StoreRequest::Remove { token: turn.token, key: self.key.clone() });
+        Progress::Waiting
     }
 
     fn ask(&mut self, turn: &mut Turn<'_>, asked: Asked, holdings: Holdings) -> Progress {
@@ -183,6 +188,9 @@ impl CorruptionRepair {
         let merged = holdings.merged().filter(|set| !proves_nothing(set)).cloned();
         let write = match (merged, is_complete) {
             (None, false) => return self.end(turn, AttemptOutcome::Unfinished),
+            (None, true) if turn.view.in_catalog(&self.key.bucket).is_none() => {
+                return self.remove(turn);
+            }
             // This clears the damage only if the key was written here since it was damaged.
             (None, true) => StoreWrite::Heal { set: EncodedSet::new(&VersionSet::empty()) },
             (Some(set), false) => StoreWrite::Merge { set },
