@@ -38,6 +38,10 @@ pub struct Votes {
     synced: BTreeSet<(u16, Position)>,
     /// Those of them that may not be votes.
     uncertain: BTreeSet<(u16, Position)>,
+    /// The ballot that each node has synced last.
+    promises: BTreeMap<u16, Ballot>,
+    /// By node and ballot: the epoch in which the node has promised another one. Its votes under that ballot count in no later epoch.
+    superseded: BTreeMap<(u16, Ballot), u64>,
     /// The positions at which coordinators have applied or recognised a write.
     proposed: BTreeSet<(u16, Position)>,
     /// The newest state that an answer was based on.
@@ -75,9 +79,18 @@ impl Votes {
 
     /// Records a position that may not be a vote: its node crashed during the sync, or abstains until it has recovered lost data.
     pub fn sync_uncertain(&mut self, node: u16, at: Position) {
+        self.superseded.remove(&(node, at.promised));
         if self.synced.insert((node, at)) {
             self.uncertain.insert((node, at));
         }
+    }
+
+    /// Records that a node has synced a promise, and in which epoch.
+    pub fn promise(&mut self, node: u16, ballot: Ballot, epoch: u64) {
+        if let Some(before) = self.promises.insert(node, ballot) {
+            self.superseded.insert((node, before), epoch);
+        }
+        self.superseded.remove(&(node, ballot));
     }
 
     /// Records that a coordinator proposes a write.
@@ -111,12 +124,16 @@ impl Votes {
     }
 
     /// Checks that an answer is based on a chosen state. `fits` selects the states, by count and contents, that justify it.
+    /// `is_quorum` gets a state's rank, and a function that says whether a node's vote for it counts in an epoch.
     pub fn answer(
         &mut self,
         fits: impl Fn(u64, &State) -> bool,
-        is_quorum: impl Fn((Ballot, u64), &dyn Fn(u16) -> bool) -> bool,
+        is_quorum: impl Fn((Ballot, u64), &dyn Fn(u16, u64) -> bool) -> bool,
     ) -> Result<(), Violation> {
-        let has_voted = |node, rank: (Ballot, u64), surely: bool| {
+        let has_voted = |node, epoch, rank: (Ballot, u64), surely: bool| {
+            if self.superseded.get(&(node, rank.0)).is_some_and(|last| epoch > *last) {
+                return false;
+            }
             self.synced_from(node, rank)
                 .take_while(|it| it.rank.0 == rank.0)
                 .filter(|it| !(surely && self.uncertain.contains(&(node, *it))))
@@ -124,8 +141,10 @@ impl Votes {
         };
         let mut ranks =
             self.states.iter().filter(|(rank, state)| fits(rank.1, state)).map(|it| *it.0);
-        let chosen = ranks.find(|rank| is_quorum(*rank, &|node| has_voted(node, *rank, false)));
-        let certain = chosen.filter(|rank| is_quorum(*rank, &|node| has_voted(node, *rank, true)));
+        let has_quorum =
+            |rank, surely| is_quorum(rank, &|node, epoch| has_voted(node, epoch, rank, surely));
+        let chosen = ranks.find(|rank| has_quorum(*rank, false));
+        let certain = chosen.filter(|rank| has_quorum(*rank, true));
         self.answered = self.answered.max(certain.unwrap_or_default());
         Property::P27
             .check(chosen.is_some(), || "no majority has synced its vote for the answer".to_owned())
@@ -178,7 +197,7 @@ mod tests {
     fn a_state_is_chosen_by_synced_votes_and_must_then_be_continued() {
         let (mut votes, state) = (Votes::default(), State { revision: 5, ..State::default() });
         let answer =
-            |votes: &mut Votes| votes.answer(|_, it| it.revision == 5, |_, has| has(0) && has(1));
+            |votes: &mut Votes| votes.answer(|_, it| it.revision == 5, |_, has| has(0, 0) && has(1, 0));
         assert_eq!(votes.apply(at(1, 5), state), Ok(()));
         assert!(votes.apply(at(1, 5), State::default()).is_err(), "one position, two states");
         votes.sync(0, at(1, 5));
@@ -188,5 +207,17 @@ mod tests {
         assert_eq!(answer(&mut votes), Ok(()));
         assert!(votes.apply(at(2, 4), State::default()).is_err());
         assert!(votes.remove(at(1, 6), &[0, 1]).is_err(), "node 0 lacks it");
+    }
+
+    #[test]
+    fn a_vote_counts_in_no_epoch_after_the_one_in_which_it_was_superseded() {
+        let mut votes = Votes::default();
+        assert_eq!(votes.apply(at(1, 5), State::default()), Ok(()));
+        votes.sync(0, at(1, 5));
+        votes.promise(0, (1, 0), 3);
+        votes.promise(0, (2, 0), 4);
+        let mut answer_in = |epoch| votes.answer(|_, _| true, |_, has| has(0, epoch));
+        assert!(answer_in(5).is_err());
+        assert_eq!(answer_in(4), Ok(()));
     }
 }

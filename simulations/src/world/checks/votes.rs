@@ -96,10 +96,11 @@ impl Acceptors {
             .is_some_and(|votes| votes.has_applied(|count, it| lacks(begun, count, it)))
     }
 
-    fn sync(&mut self, node: u16, step: Step) {
+    fn sync(&mut self, node: u16, step: Step, epoch: u64) {
         let Some(at) = step.applied else { return };
         let abstains = self.has_lost(node, step.key);
         let votes = self.votes.entry(step.key).or_default();
+        votes.promise(node, at.promised, epoch);
         if abstains { votes.sync_uncertain(node, at) } else { votes.sync(node, at) }
     }
 
@@ -227,7 +228,7 @@ impl World {
         self.log(Some(node), Some(key), || {
             format!("has synced {:?} {:x?}", step.kind, step.applied)
         });
-        self.acceptors.sync(node, step);
+        self.acceptors.sync(node, step, self.epoch_of(node).number);
         let acceptor = self.ballots.acceptor(node, key);
         if let Some(at) = step.applied {
             acceptor.sync(at, step.is_vote);
@@ -321,13 +322,13 @@ impl World {
         let checked =
             self.acceptors.votes.entry(key).or_default().answer(fits, |rank, has_voted| {
                 let first = self.acceptors.first_epochs[&(key, rank)];
-                let agrees = |set: &Vec<u16>| {
-                    2 * set.iter().filter(|it| has_voted(**it)).count() > set.len()
+                let agrees = |epoch: u64, set: &Vec<u16>| {
+                    2 * set.iter().filter(|it| has_voted(**it, epoch)).count() > set.len()
                 };
                 counts(rank)
-                    && epochs
-                        .iter()
-                        .any(|(number, sets)| *number >= first && sets.iter().all(agrees))
+                    && epochs.iter().any(|(number, sets)| {
+                        *number >= first && sets.iter().all(|set| agrees(*number, set))
+                    })
             });
         self.report(checked, None, Some(key));
     }
