@@ -191,20 +191,23 @@ impl Index for SledIndex {
     }
 
     fn apply(&self, batch: &IndexBatch) -> Result<(), IndexError> {
-        let changes = Page::several(batch.changes.iter().map(|(key, entry)| {
-            let mut value = Vec::with_capacity(64);
-            entry.inspect(|entry| encode_entry(entry, &mut value));
-            (key, value)
-        }));
+        let (mut values, mut ranges) = (Vec::new(), Vec::with_capacity(batch.changes.len()));
+        for (_, entry) in &batch.changes {
+            let start = values.len();
+            entry.inspect(|entry| encode_entry(entry, &mut values));
+            ranges.push(start..values.len());
+        }
+        let keys = batch.changes.iter().map(|(key, _)| &key[..]);
+        let changes = Vec::from_iter(keys.zip(ranges.into_iter().map(|range| &values[range])));
+        let entries = Page::several(changes.iter().copied());
         self.write(|disk| {
             let mut writes = match batch.changes.is_empty() {
                 true => Vec::new(),
-                false => disk.journal.record(&mut self.memory_mut().pages, &changes),
+                false => disk.journal.record(&mut self.memory_mut().pages, &entries),
             };
             writes.push((SENTINEL_KEY.to_vec(), Some(encode_sentinel(&batch.sentinel))));
             disk.database()?.write(writes)?;
-            let mut memory = self.memory_mut();
-            changes.iter().for_each(|it| memory.apply(it));
+            self.memory_mut().apply(&changes);
             Ok(())
         })
     }

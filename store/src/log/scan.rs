@@ -135,10 +135,7 @@ pub(crate) fn read_once<F: Files>(
     start: u32,
     end: u32,
 ) -> Result<Bytes, FileError> {
-    let mut bytes = vec![0; end.saturating_sub(start) as usize];
-    let read = handle.file.read_at(u64::from(start), &mut bytes)?;
-    bytes.truncate(read);
-    Ok(bytes.into())
+    Ok(handle.file.read_to_vec(start.into(), end.saturating_sub(start) as usize)?.into())
 }
 
 /// Visits all pieces of `bytes`, which start at offset `base` of the segment. Returns the offset after the last one.

@@ -373,10 +373,9 @@ fn a_start_derives_the_second_order_that_the_changes_have_built() {
             value.clear();
             encode_entry(&IndexEntry { values, ..entry(1) }, value);
         }
-        for page in Page::several(&changes) {
-            running.apply(&page);
-            restarted.apply(&page);
-        }
+        let changes = Vec::from_iter(changes.iter().map(|(key, value)| (&key[..], &value[..])));
+        running.apply(&changes);
+        restarted.apply(&changes);
         if stream.one_in(10) {
             restarted = Memory::new(restarted.pages);
         }
