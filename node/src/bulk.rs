@@ -271,6 +271,8 @@ pub struct Upkeep {
     pub unsettled: u64,
     /// The visits since the start.
     pub visits: u64,
+    /// Those of them that belong to the slow pass.
+    pub slow_visits: u64,
 }
 
 /// Deterministic random numbers: the hash of the seed and a counter.
@@ -507,6 +509,7 @@ impl Bulk {
             inventory_bytes: inventory.memory_bytes(),
             unsettled: inventory.due() as u64,
             visits: self.visits,
+            slow_visits: self.round.slow_visits(),
         }
     }
 
@@ -522,6 +525,11 @@ impl Bulk {
     /// The uploads that need no visit as long as their other holders have the same placement.
     pub fn settled_uploads(&self) -> impl Iterator<Item = Actor> {
         self.holder.inventory().settled().map(|name| name.upload)
+    }
+
+    /// The sealed fragments that this node holds, ascending.
+    pub fn fragments(&self) -> impl Iterator<Item = FragmentName> {
+        self.holder.inventory().names()
     }
 
     /// The next slice for which a [`BulkEffect::SavePlacements`] is outstanding. Save them all before the node stops.

@@ -243,6 +243,8 @@ rare_states! {
     DiskReplacedByReadiness: 150,
     /// A holder began a check in which it did not have to visit a settled upload.
     CheckSkippedSettled: 100,
+    /// A starting node did not list a subdirectory of fragments, because it had saved the listing.
+    ListingRestored: 100,
     /// A holder answered a comparison with placements that it lacks.
     PlacementsDiffered: 100,
     /// A client began to read the fragments of a value in a `consensus` bucket.

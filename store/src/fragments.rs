@@ -17,7 +17,7 @@
 //! misplaced bytes are detected. Only the file name identifies the upload, so that a resumed upload can hard-link existing parts.
 //!
 //! **A fragment exists only once it is sealed.** It is written under a temporary name. Sealing appends the trailer, syncs the file, renames
-//! it and syncs the directory. A final name therefore implies a complete fragment, and startup only lists the directories.
+//! it and syncs the directory. A final name therefore implies a complete fragment, and startup needs only the names.
 //!
 //! **Losing a fragment does not stop the node.** Unlike in the log, a failed write or sync affects only that fragment. It is removed and
 //! reported, and can be reconstructed from other nodes.
@@ -28,6 +28,8 @@ mod directory;
 mod format;
 #[cfg(test)]
 mod fuzzed;
+mod place;
+mod saved;
 mod sealed;
 mod unsealed;
 mod worker;
@@ -355,12 +357,20 @@ const PROBE: &str = "probe";
 /// The error that a fragment would get: `Full` or `Disk`.
 pub fn probe_fragments<F: Files>(files: &F, options: FragmentOptions) -> Result<(), FragmentError> {
     // An earlier probe may have failed to remove its file.
-    directory::remove(files, PROBE)?;
+    remove_probe(files)?;
     let file = files.create(PROBE)?;
     let written = options
         .check_room(files, PIECE_BYTES.into())
         .and_then(|()| Ok(preallocate(&file, PIECE_BYTES.into())?));
-    written.and(directory::remove(files, PROBE).map_err(FragmentError::from))
+    written.and(remove_probe(files).map_err(FragmentError::from))
+}
+
+/// Removes the probe's file, which may be gone already.
+fn remove_probe<F: Files>(files: &F) -> Result<(), FileError> {
+    match files.remove(PROBE) {
+        Err(error) if !error.is_not_found() => Err(error),
+        _ => Ok(()),
+    }
 }
 
 /// Lists one directory's sealed fragments in name order, and removes unsealed ones. [`FragmentDirectory::open`] does that for all.

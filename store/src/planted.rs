@@ -74,11 +74,13 @@ pub enum Planted {
     StaleDeleteUnmarked,
     /// Bug 389: a version that should go beneath the newest one becomes current.
     OldVersionCurrent,
+    /// Bug 449: a starting node restores the saved listing of a directory that has changed since.
+    OutdatedListingRestored,
 }
 
 impl Planted {
     /// All of them.
-    pub const ALL: [Planted; 30] = [
+    pub const ALL: [Planted; 31] = [
         Planted::ActorReused,
         Planted::ActorFromClock,
         Planted::MarkFromMerge,
@@ -109,6 +111,7 @@ impl Planted {
         Planted::FingerprintOfIndex,
         Planted::StaleDeleteUnmarked,
         Planted::OldVersionCurrent,
+        Planted::OutdatedListingRestored,
     ];
 
     /// The name by which it is armed, which begins with its number in the list of known bugs.
@@ -144,6 +147,7 @@ impl Planted {
             Planted::FingerprintOfIndex => "213-fingerprint-of-index",
             Planted::StaleDeleteUnmarked => "326-stale-delete-unmarked",
             Planted::OldVersionCurrent => "389-old-version-current",
+            Planted::OutdatedListingRestored => "449-outdated-listing-restored",
         }
     }
 

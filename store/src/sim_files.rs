@@ -10,6 +10,7 @@
 //! still show them, as on Linux; the next sync succeeds and saves nothing.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Bound;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use crate::files::{File, FileError, FileErrorKind, FileOperation, Files};
@@ -352,6 +353,19 @@ impl Files for SimFiles {
 
     fn subdirectory(&self, name: &str) -> Result<SimFiles, FileError> {
         self.operate(FileOperation::Create, |_, _| Ok(self.directory(&self.path(name))))
+    }
+
+    /// A hash of the names. Unlike a real stamp, it returns to an earlier value when they do.
+    fn stamp(&self) -> Option<u64> {
+        let state = self.lock();
+        let from_here = (Bound::Included(&*self.directory), Bound::Unbounded);
+        let paths = state.disk.names.live.range::<str, _>(from_here).map(|(path, _)| path);
+        let below = paths.take_while(|path| path.starts_with(&*self.directory));
+        let mut hasher = blake3::Hasher::new();
+        for path in below.filter(|path| directory_of(path) == &*self.directory) {
+            hasher.update(path.as_bytes()).update(&[0]);
+        }
+        hasher.finalize().as_bytes().first_chunk().copied().map(u64::from_le_bytes)
     }
 
     fn sync_dir(&self) -> Result<(), FileError> {

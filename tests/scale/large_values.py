@@ -18,9 +18,12 @@ from section import Section, busy_cpu_s, for_each_key
 from kvorum import upload
 
 CHANGES = 1_000
-IDLE_S = 120
+# Holders compare their placements once in this time.
+IDLE_S = 60
 GETS = 100
 VISITS = "kvorum_large_value_visits_total"
+SLOW_VISITS = "kvorum_large_value_slow_visits_total"
+SENT = "kvorum_peer_sent_bytes_total"
 
 
 class Values:
@@ -64,24 +67,39 @@ class Values:
 
     def idle(self):
         cluster, seconds = self.cluster, self.setup.shrunk(IDLE_S)
-        cpu, sent = cpu_s(cluster.pids()), cluster.metric("kvorum_peer_sent_bytes_total")
-        visits = cluster.metric(VISITS)
+        cpu, sent = cpu_s(cluster.pids()), cluster.metric(SENT)
+        visits = cluster.metric(SLOW_VISITS)
         time.sleep(seconds)
         return {
             "idle: CPU ms per second": (cpu_s(cluster.pids()) - cpu) / seconds * 1_000,
-            "idle: bytes sent per second": (cluster.metric("kvorum_peer_sent_bytes_total") - sent) / seconds,
-            "idle: visits of the slow pass per minute": (cluster.metric(VISITS) - visits) / seconds * 60,
+            "idle: bytes sent per second": (cluster.metric(SENT) - sent) / seconds,
+            "idle: visits of the slow pass per minute": (cluster.metric(SLOW_VISITS) - visits) / seconds * 60,
             "idle: MiB of memory of a node": resident_mib(cluster.processes[self.victim].pid),
         }
 
+    def idle_without_slow_pass(self):
+        """The slow pass never ends. So this leaves out the samples in which one of its visits begins, and those next to them."""
+        samples, end = [], time.monotonic() + self.setup.shrunk(IDLE_S)
+        while time.monotonic() < end:
+            samples.append((time.monotonic(), *self.cluster.metrics(SENT, SLOW_VISITS)))
+            time.sleep(0.03)
+        times, sent, visits = zip(*samples, strict=True)
+        quiet = [at for at in range(2, len(samples) - 1) if visits[at - 2] == visits[at + 1]]
+        rate = sum(sent[at] - sent[at - 1] for at in quiet) / sum(times[at] - times[at - 1] for at in quiet)
+        return {"idle: bytes per second without the slow pass": rate}
+
+    def visits_without_slow_pass(self):
+        visits, slow_visits = self.cluster.metrics(VISITS, SLOW_VISITS)
+        return visits - slow_visits
+
     def restart(self):
         self.cluster.stop_node(self.victim)
-        before = self.cluster.metric(VISITS)
+        before = self.visits_without_slow_pass()
         seconds = self.start_victim()
         return {
             "restart: s until healthy": seconds,
             "restart: s of that after loading the index": self.seconds_since_index_loaded(),
-            "restart: visits": self.cluster.metric(VISITS) - before,
+            "restart: visits, without the slow pass": self.visits_without_slow_pass() - before,
             "restart: MiB of memory after that": resident_mib(self.cluster.processes[self.victim].pid),
         }
 
@@ -139,6 +157,7 @@ def upkeep(setup):
     # The deletes come late, so that no earlier measurement meets their fragments.
     return [
         values.idle,
+        values.idle_without_slow_pass,
         values.restart,
         values.kill,
         values.remove_file,

@@ -121,8 +121,14 @@ class Deployment(Site):
 
     def metric(self, name):
         """The sum of a metric over the running nodes and over its labels."""
-        total = 0
+        return self.metrics(name)[0]
+
+    def metrics(self, *names):
+        """Like ``metric``, for several that are read at the same moment."""
+        totals = dict.fromkeys(names, 0)
         for node in self.ports.keys() & self.processes.keys():
-            series = metrics(f"http://127.0.0.1:{self.ports[node] + 2}")
-            total += sum(value for labelled, value in series.items() if labelled.partition("{")[0] == name)
-        return total
+            for labelled, value in metrics(f"http://127.0.0.1:{self.ports[node] + 2}").items():
+                name = labelled.partition("{")[0]
+                if name in totals:
+                    totals[name] += value
+        return list(totals.values())

@@ -309,6 +309,11 @@ impl Inventory {
         self.indexes(name) & bit_of(name) != 0
     }
 
+    /// All fragments, ascending.
+    pub(crate) fn names(&self) -> impl Iterator<Item = FragmentName> {
+        self.slices.values().flat_map(|slice| &slice.entries).flat_map(Entry::names)
+    }
+
     /// The fragments of an upload, by part.
     pub(crate) fn of(&self, upload: UploadName) -> impl Iterator<Item = FragmentName> {
         self.entries(upload).iter().flat_map(Entry::names)

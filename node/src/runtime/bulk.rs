@@ -37,6 +37,7 @@ use crate::runtime::clock::Clock;
 use crate::runtime::limits;
 use crate::runtime::metrics::FragmentCounts;
 use crate::runtime::peers::{BulkHandle, BulkLink, Channel, LinkId, PeerEvent, Purpose, read};
+use crate::runtime::storage::listings::save_listings;
 use crate::runtime::storage::new_disk::NewDiskMark;
 use crate::runtime::storage::placements::{PlacementWriter, read_placements};
 use crate::runtime::storage::workers::{PanicGuard, WorkerReport};
@@ -71,6 +72,8 @@ pub(crate) struct BulkParts<F> {
     pub(crate) fragment_options: FragmentOptions,
     /// The fragments found on disk.
     pub(crate) held: Vec<FragmentName>,
+    /// The file to which their names are saved at the stop.
+    pub(crate) listings: PathBuf,
     /// The directory of their saved placements.
     pub(crate) placements: PathBuf,
     pub(crate) new_disk: NewDiskMark,
@@ -248,6 +251,7 @@ struct EventLoop {
     new_disk: NewDiskMark,
     write_errors: SyncSender<FragmentError>,
     lanes: Lanes,
+    listings: PathBuf,
     placements: PlacementWriter,
     /// Small requests since the send windows were last set.
     small: Span,
@@ -271,6 +275,7 @@ impl EventLoop {
             options,
             fragment_options,
             held,
+            listings,
             placements,
             new_disk,
             reports,
@@ -287,6 +292,7 @@ impl EventLoop {
             new_disk,
             lanes: Lanes::start(&directory, fragment_options, small, &write_errors, &done)?,
             write_errors,
+            listings,
             placements: PlacementWriter::start(placements)?,
             small: small.span(),
             disk,
@@ -349,8 +355,14 @@ impl EventLoop {
                 directory.split();
             }
         }
+        self.stop(directory);
+    }
+
+    /// Saves what spares the next start its listings and visits.
+    fn stop<F: Files>(mut self, directory: &FragmentDirectory<F>) {
         self.placements.stop(std::iter::from_fn(|| self.machine.take_unsaved()));
         self.lanes.stop();
+        save_listings(&self.listings, directory.save_listings(self.machine.fragments()));
     }
 
     fn handle(&mut self, input: BulkInput) {

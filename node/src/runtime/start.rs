@@ -55,6 +55,7 @@ use crate::runtime::storage::epoch_file::{self, EpochFile};
 use crate::runtime::storage::fragments_path::FragmentsPath;
 use crate::runtime::storage::index_memory::{MemoryNotice, index_limit_bytes};
 use crate::runtime::storage::last_loss::LastLoss;
+use crate::runtime::storage::listings::{LISTINGS, take_listings};
 use crate::runtime::storage::new_disk::NewDiskMark;
 use crate::runtime::storage::placements::PLACEMENTS;
 use crate::runtime::storage::saver::Saver;
@@ -405,9 +406,17 @@ fn start_bulk(
     let new_disk = NewDiskMark::open(directory, shard.is_rebuilding() || place.is_new())?;
     let files = FaultInjected(DiskFiles::new(&place.path).map_err(OpenError::from)?);
     place.claim(config, shard.store_id())?;
-    let (fragments, held) = FragmentDirectory::open(Arc::new(files)).map_err(OpenError::from)?;
+    let listings = log.join(LISTINGS);
+    let (fragments, held) =
+        FragmentDirectory::open_saved(Arc::new(files), take_listings(&listings), None)
+            .map_err(OpenError::from)?;
     let fragments = Arc::new(fragments.requiring(place.required_file()));
-    tracing::info!(fragments = held.len(), "opened the fragments of large values");
+    let restored_listings = fragments.restored_subdirectories();
+    tracing::info!(
+        fragments = held.len(),
+        restored_listings,
+        "opened the fragments of large values"
+    );
     let (scrub_bytes_per_s, scrub_every_ms) = scrub_pace(config);
     let options = BulkOptions {
         scrub_bytes_per_s,
@@ -433,6 +442,7 @@ fn start_bulk(
         options,
         fragment_options,
         held,
+        listings,
         placements,
         new_disk,
         reports,

@@ -7,6 +7,7 @@ pub(super) mod epoch_file;
 pub(super) mod fragments_path;
 pub(super) mod index_memory;
 pub(super) mod last_loss;
+pub(super) mod listings;
 pub(super) mod new_disk;
 pub(super) mod placements;
 pub(super) mod saver;

@@ -106,6 +106,14 @@ pub fn check_kept(node: u16, lost: Option<Fragment>) -> Result<(), Violation> {
     }
 }
 
+/// Checks that a node with saved listings starts with the same fragments that listing its directories gives.
+pub fn check_restored<T: PartialEq>(held: &[T], listed: &[T]) -> Result<(), Violation> {
+    Property::P17.check(held == listed, || {
+        let (held, listed) = (held.len(), listed.len());
+        format!("a node starts with {held} fragments, which are not the {listed} on its disk")
+    })
+}
+
 /// Checks that a holder drops no fragment on a verdict that leaves the upload's state or its manifest open.
 pub fn check_conclusive(has_dropped: bool, is_inconclusive: bool) -> Result<(), Violation> {
     Property::P17.check(!(has_dropped && is_inconclusive), || {

@@ -196,8 +196,9 @@ mod tests {
     #[test]
     fn a_state_is_chosen_by_synced_votes_and_must_then_be_continued() {
         let (mut votes, state) = (Votes::default(), State { revision: 5, ..State::default() });
-        let answer =
-            |votes: &mut Votes| votes.answer(|_, it| it.revision == 5, |_, has| has(0, 0) && has(1, 0));
+        let answer = |votes: &mut Votes| {
+            votes.answer(|_, it| it.revision == 5, |_, has| has(0, 0) && has(1, 0))
+        };
         assert_eq!(votes.apply(at(1, 5), state), Ok(()));
         assert!(votes.apply(at(1, 5), State::default()).is_err(), "one position, two states");
         votes.sync(0, at(1, 5));

@@ -3,19 +3,21 @@
 //! File systems limit the size of a directory. But earlier releases see only the top one, so it is used until the caller
 //! [splits](FragmentDirectory::split) it. Files move only from there to their subdirectory. Every lookup tries both in the same order, so it
 //! cannot miss a file that is being moved.
-//!
-//! Each directory's [stamp](Files::stamp) is followed through this node's own changes. So a directory is listed again only after another
-//! process has changed it.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
+use std::sync::{Arc, PoisonError, RwLock};
 
+use bytes::Bytes;
 use kvorum_ring::KeyHash;
 
-use super::{FragmentError, FragmentListing, FragmentName, FragmentOptions, open_fragments};
+use super::place::{NameSum, Place};
+use super::saved::SavedListing;
+use super::{FragmentError, FragmentListing, FragmentName, FragmentOptions};
 use crate::files::{FileError, FileErrorKind, FileOperation, Files};
+use crate::limits;
+use crate::planted::Planted;
 
 /// A subdirectory is named by this many hexadecimal digits, with which the names of its files begin.
 const DIGITS: usize = 3;
@@ -23,6 +25,11 @@ const DIGITS: usize = 3;
 /// The subdirectory for a fragment's file.
 pub fn subdirectory_of(file: &str) -> &str {
     &file[..DIGITS]
+}
+
+/// The subdirectory for a fragment.
+fn subdirectory_for(name: &FragmentName) -> String {
+    subdirectory_of(&name.to_string()).to_owned()
 }
 
 /// The key hashes of a subdirectory; `None` if the name is not that of one.
@@ -34,86 +41,6 @@ fn keys_of(subdirectory: &str) -> Option<RangeInclusive<KeyHash>> {
     let prefix_bits = 4 * DIGITS as u32;
     let first = prefix << (u128::BITS - prefix_bits);
     Some(KeyHash(first)..=KeyHash(first | u128::MAX >> prefix_bits))
-}
-
-/// The top directory, or a subdirectory.
-pub(super) struct Place<F> {
-    pub(super) files: Arc<F>,
-    /// The stamp that it has unless another process has changed it since its last listing. `None` if it must be listed.
-    stamp: Mutex<Option<u64>>,
-    /// Whether a power cut could bring back a removed file. Locked during the sync that ends this.
-    has_unsynced_removal: Mutex<bool>,
-}
-
-impl<F: Files> Place<F> {
-    fn new(files: Arc<F>, stamp: Option<u64>) -> Arc<Place<F>> {
-        let has_unsynced_removal = Mutex::new(false);
-        Arc::new(Place { files, stamp: Mutex::new(stamp), has_unsynced_removal })
-    }
-
-    fn has_unsynced_removal(&self) -> MutexGuard<'_, bool> {
-        self.has_unsynced_removal.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    fn stamp(&self) -> MutexGuard<'_, Option<u64>> {
-        self.stamp.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    /// Adds or removes names.
-    pub(super) fn change<T>(&self, change: impl FnOnce(&F) -> T) -> T {
-        let mut stamp = self.stamp();
-        let was_current = stamp.is_some() && *stamp == self.files.stamp();
-        let result = change(&self.files);
-        *stamp = if was_current { self.files.stamp() } else { None };
-        result
-    }
-
-    /// Removes a file, which may be gone already.
-    fn remove(&self, file: &str) -> Result<(), FileError> {
-        let mut has_unsynced_removal = self.has_unsynced_removal();
-        match self.change(|files| files.remove(file)) {
-            Err(error) if error.is_not_found() => Ok(()),
-            removed => {
-                *has_unsynced_removal = true;
-                removed
-            }
-        }
-    }
-
-    fn sync_removals(&self) -> Result<(), FileError> {
-        let mut has_unsynced_removal = self.has_unsynced_removal();
-        if *has_unsynced_removal {
-            self.files.sync_dir()?;
-            *has_unsynced_removal = false;
-        }
-        Ok(())
-    }
-
-    fn has_changed(&self) -> bool {
-        let stamp = self.stamp();
-        stamp.is_none() || *stamp != self.files.stamp()
-    }
-
-    fn list(&self) -> Result<Vec<String>, FileError> {
-        // The stamp is taken first, so that a change during the listing causes another one.
-        *self.stamp() = self.files.stamp();
-        self.files.list().inspect_err(|_| *self.stamp() = None)
-    }
-
-    /// Lists the sealed fragments, and removes what an earlier run has left unfinished.
-    fn open(&self) -> Result<Vec<FragmentName>, FileError> {
-        // No other thread uses the directory yet.
-        *self.stamp() = self.files.stamp();
-        self.change(open_fragments)
-    }
-}
-
-/// Removes a file, which may be gone already.
-pub(super) fn remove<F: Files>(files: &F, file: &str) -> Result<(), FileError> {
-    match files.remove(file) {
-        Err(error) if !error.is_not_found() => Err(error),
-        _ => Ok(()),
-    }
 }
 
 /// The directories of a node's fragments. All its workers share it.
@@ -130,7 +57,7 @@ impl<F: Files> FragmentDirectory<F> {
     /// Knows no subdirectory, and does no I/O.
     pub(super) fn flat(files: Arc<F>) -> FragmentDirectory<F> {
         FragmentDirectory {
-            top: Place::new(files, None),
+            top: Place::unlisted(files),
             subdirectories: RwLock::default(),
             is_split: AtomicBool::new(false),
             required_file: None,
@@ -142,21 +69,73 @@ impl<F: Files> FragmentDirectory<F> {
     /// # Errors
     /// The I/O error. Nothing that was sealed is lost, and it can be called again.
     pub fn open(files: Arc<F>) -> Result<(FragmentDirectory<F>, Vec<FragmentName>), FileError> {
-        let top = Place::new(files, None);
-        let mut sealed = top.open()?;
+        FragmentDirectory::open_saved(files, [], None)
+    }
+
+    /// Like [`FragmentDirectory::open`], but does not list a subdirectory that has not changed since its listing was
+    /// [saved](FragmentDirectory::save_listings).
+    ///
+    /// # Errors
+    /// The I/O error. Nothing that was sealed is lost, and it can be called again.
+    pub fn open_saved(
+        files: Arc<F>,
+        saved: impl IntoIterator<Item = Bytes>,
+        planted: Option<Planted>,
+    ) -> Result<(FragmentDirectory<F>, Vec<FragmentName>), FileError> {
+        let saved = saved.into_iter().filter_map(|bytes| SavedListing::decode(&bytes));
+        let mut saved = BTreeMap::from_iter(saved.map(|it| (subdirectory_for(&it.names[0]), it)));
+        let (top, mut sealed) = Place::open(files)?;
         let mut subdirectories = BTreeMap::new();
         for name in top.files.subdirectories()? {
             let Some(keys) = keys_of(&name) else { continue };
-            let place = Place::new(Arc::new(top.files.subdirectory(&name)?), None);
-            sealed.extend(place.open()?.into_iter().filter(|it| keys.contains(&it.key)));
+            let files = Arc::new(top.files.subdirectory(&name)?);
+            let is_current = |listing: &SavedListing| {
+                files.stamp() == Some(listing.stamp)
+                    || Planted::OutdatedListingRestored.is_armed(planted)
+            };
+            let (place, names) = match saved.remove(&name).filter(is_current) {
+                Some(SavedListing { stamp, sum, names }) => {
+                    (Place::restored(files, stamp, sum), names)
+                }
+                None => Place::open(files)?,
+            };
+            sealed.extend(names.into_iter().filter(|it| keys.contains(&it.key)));
             subdirectories.insert(name, place);
         }
-        sealed.sort_unstable();
+        // This merges two runs, because the subdirectories' names are in order.
+        sealed.sort();
         // An interrupted move leaves a file in both places.
         sealed.dedup();
         let is_split = AtomicBool::new(!subdirectories.is_empty());
         let subdirectories = RwLock::new(subdirectories);
         Ok((FragmentDirectory { top, subdirectories, is_split, required_file: None }, sealed))
+    }
+
+    /// The listings for the next start. Call it when no worker runs any more.
+    ///
+    /// `held` are the sealed fragments as far as the caller knows, ascending. A subdirectory that has other files gets no listing.
+    pub fn save_listings(
+        &self,
+        held: impl Iterator<Item = FragmentName>,
+    ) -> impl Iterator<Item = Bytes> {
+        // After an error, the checksums fail of the subdirectories that these fragments belong to.
+        let in_top = if self.is_split() { self.top.files.list() } else { Ok(Vec::new()) };
+        let in_top = in_top.unwrap_or_default().into_iter();
+        let in_top = BTreeSet::from_iter(in_top.filter_map(|file| FragmentName::parse(&file)));
+        let mut held = held.filter(move |name| !in_top.contains(name)).peekable();
+        self.all_subdirectories().into_iter().filter_map(move |(name, place)| {
+            let keys = keys_of(&name)?;
+            let up_to_last = std::iter::from_fn(|| held.next_if(|it| it.key <= *keys.end()));
+            let names = Vec::from_iter(up_to_last.filter(|it| keys.contains(&it.key)));
+            let sum = NameSum::of(&names);
+            let stamp = place.stamp_with(sum).filter(|_| !names.is_empty())?;
+            Some(SavedListing { stamp, sum, names }.encode())
+        })
+    }
+
+    /// The number of subdirectories that have not been listed since their saved listing was restored.
+    pub fn restored_subdirectories(&self) -> usize {
+        self.all_subdirectories().values().filter(|place| place.is_restored()).count()
     }
 
     /// Creates no fragments while the top directory lacks this file. Without it, the directory may be the mount point of an absent disk.
@@ -193,7 +172,11 @@ impl<F: Files> FragmentDirectory<F> {
     /// The error that a fragment would get.
     pub fn probe(&self, options: FragmentOptions) -> Result<(), FragmentError> {
         self.check_presence()?;
-        self.top.change(|files| super::probe_fragments(files, options))
+        self.top.change_others(|files| super::probe_fragments(files, options))
+    }
+
+    fn all_subdirectories(&self) -> BTreeMap<String, Arc<Place<F>>> {
+        self.subdirectories.read().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
     fn subdirectory(&self, file: &str) -> Option<Arc<Place<F>>> {
@@ -204,14 +187,10 @@ impl<F: Files> FragmentDirectory<F> {
     /// Creates the subdirectory for a file, unless it exists.
     fn make_subdirectory(&self, file: &str) -> Result<Arc<Place<F>>, FileError> {
         let name = subdirectory_of(file);
-        let files = self.top.change(|top| top.subdirectory(name))?;
+        let files = self.top.change_others(|top| top.subdirectory(name))?;
         self.top.files.sync_dir()?;
         let mut known = self.subdirectories.write().unwrap_or_else(PoisonError::into_inner);
-        let place = known.entry(name.to_owned()).or_insert_with(|| {
-            // No fragment is there yet, so it needs no listing.
-            let stamp = files.stamp();
-            Place::new(Arc::new(files), stamp)
-        });
+        let place = known.entry(name.to_owned()).or_insert_with(|| Place::empty(Arc::new(files)));
         Ok(Arc::clone(place))
     }
 
@@ -239,7 +218,7 @@ impl<F: Files> FragmentDirectory<F> {
     /// Creates a file, and returns it with its directory.
     pub(super) fn create(&self, file: &str) -> Result<(F::File, Arc<Place<F>>), FileError> {
         self.check_presence()?;
-        let create = |place: Arc<Place<F>>| Ok((place.change(|it| it.create(file))?, place));
+        let create = |place: Arc<Place<F>>| Ok((place.create(file)?, place));
         if !self.is_split() {
             return create(Arc::clone(&self.top));
         }
@@ -283,7 +262,7 @@ impl<F: Files> FragmentDirectory<F> {
             None => self.make_subdirectory(&file)?,
         };
         let path = format!("{}/{file}", subdirectory_of(&file));
-        match subdirectory.change(|_| self.top.files.link(&file, &path)) {
+        match subdirectory.link_from(&self.top.files, &file, &path) {
             Err(error) if error.kind != FileErrorKind::AlreadyExists => return Err(error),
             _ => {}
         }
@@ -292,10 +271,17 @@ impl<F: Files> FragmentDirectory<F> {
     }
 
     /// Lists the fragments of the keys whose directories another process has changed. A directory that cannot be read has none.
+    ///
+    /// It also lists a few of the restored subdirectories, because a file system repair removes names without changing the stamp.
     pub(super) fn list_changed(&self) -> FragmentListing {
-        let all = self.subdirectories.read().unwrap_or_else(PoisonError::into_inner).clone();
+        let all = self.all_subdirectories();
         let has_top_changed = self.top.has_changed();
-        let changed = all.iter().filter(|(_, place)| has_top_changed || place.has_changed());
+        let restored = all.iter().filter(|(_, place)| place.is_restored());
+        let to_verify =
+            BTreeSet::from_iter(restored.take(limits::VERIFIED_LISTINGS).map(|(name, _)| name));
+        let changed = all.iter().filter(|(name, place)| {
+            has_top_changed || place.has_changed() || to_verify.contains(name)
+        });
         let (subdirectories, places): (Vec<&String>, Vec<&Arc<Place<F>>>) = changed.unzip();
         let keys = match has_top_changed {
             true => vec![KeyHash(0)..=KeyHash(u128::MAX)],

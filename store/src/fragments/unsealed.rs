@@ -7,10 +7,10 @@ use std::sync::Arc;
 use bytes::Bytes;
 use kvorum_protocol::ContentHash;
 
-use super::directory::Place;
 use super::format::{
     BLOCK_BYTES, Checked, HEAD_BYTES, PieceHead, Trailer, is_storable, piece_place, trailer_place,
 };
+use super::place::Place;
 use super::{FragmentDirectory, FragmentError, FragmentHead, FragmentName, SealedFragment};
 use crate::files::{File, FileError, Files};
 use crate::limits;

@@ -181,7 +181,7 @@ impl<F: Files> FragmentWorker<F> {
             return if sealed.length == length { Ok(sealed) } else { Err(FragmentError::Mismatch) };
         };
         let sealed = unsealed.seal(length).and_then(|sealed| {
-            unsealed.place.change(|files| files.rename(&name.unsealed(), &name.to_string()))?;
+            unsealed.place.rename(&name.unsealed(), &name.to_string())?;
             directory.sync_new_name(&unsealed.place)?;
             Ok(sealed)
         });
@@ -253,7 +253,7 @@ impl<F: Files> FragmentWorker<F> {
         let linked = names.iter().try_for_each(|name| {
             let other = FragmentName { upload, ..*name };
             let (from, to) = (name.to_string(), other.to_string());
-            match self.directory.find(&from, |place| place.change(|it| it.link(&from, &to))) {
+            match self.directory.find(&from, |place| place.link(&from, &to)) {
                 Ok(()) => made.push(other),
                 Err(error) if error.kind == FileErrorKind::AlreadyExists => {}
                 Err(error) if error.is_not_found() => return Ok(()),

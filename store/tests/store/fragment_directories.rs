@@ -1,12 +1,17 @@
 //! Subdirectories of fragments: where files go, how old ones move, and which directories are listed again.
 
+use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
 use std::fs;
 use std::sync::Arc;
 
+use bytes::Bytes;
 use kvorum_store::fragments::subdirectory_of;
+use kvorum_store::limits::VERIFIED_LISTINGS;
 use kvorum_store::sim_files::{Fault, SimFiles};
 use kvorum_store::{
-    DiskFiles, Files, FragmentDirectory, FragmentDone, FragmentJob, FragmentListing, FragmentWorker,
+    DiskFiles, Files, FragmentDirectory, FragmentDone, FragmentJob, FragmentListing, FragmentName,
+    FragmentWorker,
 };
 
 use crate::support::fragments::{Holder, NARROW, Part, SMALL};
@@ -133,4 +138,98 @@ fn only_a_change_by_another_process_causes_a_listing() {
     holder.store(&lost).unwrap();
     let (restarted, directory) = start(DiskFiles::new(root.path()).unwrap());
     assert_eq!((restarted.found, directory.is_split()), (vec![lost.name()], true));
+}
+
+/// Fragments of different keys, each in a subdirectory of its own.
+fn store_apart(holder: &mut Holder<SimFiles>, count: usize) -> Vec<FragmentName> {
+    let mut names = BTreeMap::new();
+    for number in 0.. {
+        let part = Part::of_key(number, SMALL, 100);
+        let subdirectory = subdirectory_of(&part.name().to_string()).to_owned();
+        if let Entry::Vacant(free) = names.entry(subdirectory) {
+            holder.store(&part).unwrap();
+            free.insert(part.name());
+        }
+        if names.len() == count {
+            break;
+        }
+    }
+    names.into_values().collect()
+}
+
+/// The fragments that a start finds, and how many subdirectories it did not list.
+fn restart(files: &SimFiles, saved: Vec<Bytes>) -> (Vec<FragmentName>, usize) {
+    let (directory, found) =
+        FragmentDirectory::open_saved(Arc::new(files.clone()), saved, None).unwrap();
+    (found, directory.restored_subdirectories())
+}
+
+#[test]
+fn a_start_lists_only_the_subdirectories_that_have_changed_since_the_stop() {
+    let (files, [in_top, ..]) = (SimFiles::new(), parts());
+    let (mut holder, directory) = start(files.clone());
+    holder.store(&in_top).unwrap();
+    directory.split();
+    let mut names = store_apart(&mut holder, 20);
+    let removed = *names.iter().find(|name| name.key != in_top.name().key).unwrap();
+    names.push(in_top.name());
+    names.sort_unstable();
+    let saved = Vec::from_iter(directory.save_listings(names.iter().copied()));
+    assert_eq!(restart(&files, saved.clone()), (names.clone(), 20));
+
+    let file = removed.to_string();
+    files.directory(subdirectory_of(&file)).rename(&file, "other").unwrap();
+    names.retain(|name| *name != removed);
+    assert_eq!(restart(&files, saved), (names, 19));
+}
+
+#[test]
+fn a_subdirectory_with_a_file_that_the_node_does_not_hold_gets_no_listing() {
+    let changes: [fn(&mut Holder<SimFiles>, &SimFiles, &Part); 3] = [
+        |holder, _, part| assert_eq!(holder.run(part.write(0)), FragmentDone::Written),
+        |holder, _, part| holder.store(part).unwrap(),
+        |holder, files, part| {
+            let file = part.name().to_string();
+            files.directory(subdirectory_of(&file)).create(&file).unwrap();
+            list_changed(holder);
+        },
+    ];
+    for change in changes {
+        let (files, [held, other, _]) = (SimFiles::new(), parts());
+        let (mut holder, directory) = start(files.clone());
+        directory.split();
+        holder.store(&held).unwrap();
+        assert_eq!(directory.save_listings([held.name()].into_iter()).count(), 1);
+        change(&mut holder, &files, &other);
+        assert_eq!(directory.save_listings([held.name()].into_iter()).count(), 0);
+    }
+}
+
+#[test]
+fn a_corrupt_listing_is_ignored() {
+    let (files, [part, ..]) = (SimFiles::new(), parts());
+    let (mut holder, directory) = start(files.clone());
+    directory.split();
+    holder.store(&part).unwrap();
+    let saved = directory.save_listings([part.name()].into_iter()).next().unwrap();
+    for position in 0..saved.len() {
+        let mut flipped = saved.to_vec();
+        flipped[position] ^= 1;
+        for corrupt in [flipped.into(), saved.slice(..position)] {
+            assert_eq!(restart(&files, vec![corrupt]), (vec![part.name()], 0), "byte {position}");
+        }
+    }
+}
+
+#[test]
+fn restored_subdirectories_are_listed_later_a_few_at_a_time() {
+    let files = SimFiles::new();
+    let (mut holder, directory) = start(files.clone());
+    directory.split();
+    let names = store_apart(&mut holder, VERIFIED_LISTINGS + 3);
+    let saved = directory.save_listings(names.iter().copied());
+    let (directory, found) = FragmentDirectory::open_saved(Arc::new(files), saved, None).unwrap();
+    let mut holder = Holder { worker: FragmentWorker::sharing(Arc::new(directory), NARROW), found };
+    let listed = [(); 3].map(|()| list_changed(&mut holder).names);
+    assert_eq!(listed, [&names[..VERIFIED_LISTINGS], &names[VERIFIED_LISTINGS..], &[]]);
 }

@@ -93,6 +93,7 @@ struct Passes {
     last_slow: Option<UploadName>,
     slow_ns: Option<u64>,
     slow_pass_ms: u64,
+    slow_visits: u64,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -134,9 +135,20 @@ impl Round {
     /// Rounds with an urgent pass, and a slow pass that begins at this key.
     pub(crate) fn with_passes(slow_pass_ms: u64, key: KeyHash) -> Round {
         let last_slow = Some(UploadName { key, upload: Actor(0) });
-        let passes =
-            Passes { last_urgent: None, urgent_ns: None, last_slow, slow_ns: None, slow_pass_ms };
+        let passes = Passes {
+            last_urgent: None,
+            urgent_ns: None,
+            last_slow,
+            slow_ns: None,
+            slow_pass_ms,
+            slow_visits: 0,
+        };
         Round { passes: Some(passes), ..Round::default() }
+    }
+
+    /// The visits of the slow pass so far.
+    pub(crate) fn slow_visits(&self) -> u64 {
+        self.passes.map_or(0, |passes| passes.slow_visits)
     }
 
     pub(crate) fn most_visits(&self) -> usize {
@@ -264,7 +276,9 @@ impl Round {
         let next = inventory.next_upload(passes.last_slow);
         passes.last_slow = next.or_else(|| inventory.next_upload(None));
         // The rounds visit those without a placement. While a holder is down, a visit would clear it, and delay that holder's return.
-        passes.last_slow.filter(|upload| inventory.is_placed_in_reach(*upload)).map(Visit::survey)
+        let upload = passes.last_slow.filter(|upload| inventory.is_placed_in_reach(*upload))?;
+        passes.slow_visits += 1;
+        Some(Visit::survey(upload))
     }
 
     fn next_of_round(&mut self, now: Now, every_ms: u64, holder: &Holder) -> Option<Visit> {

@@ -138,15 +138,14 @@ impl LargeValues {
         gauge("kvorum_large_values_lost", help, lost.counted);
         let help = "Large values that this node has not found in place since their last change.";
         gauge("kvorum_large_values_unsettled", help, self.upkeep.unsettled);
+        let mut counter =
+            |name, help, value: u64| out.single(name, Kind::Counter, help, value as f64);
         let help = "Maintenance visits to large values.";
-        out.single(
-            "kvorum_large_value_visits_total",
-            Kind::Counter,
-            help,
-            self.upkeep.visits as f64,
-        );
+        counter("kvorum_large_value_visits_total", help, self.upkeep.visits);
+        let help = "Maintenance visits that belong to the slow pass over all large values.";
+        counter("kvorum_large_value_slow_visits_total", help, self.upkeep.slow_visits);
         let help = "Fragments found damaged or missing, which need reconstruction.";
-        out.single("kvorum_fragments_damaged_total", Kind::Counter, help, self.damaged as f64);
+        counter("kvorum_fragments_damaged_total", help, self.damaged);
     }
 }
 

@@ -58,10 +58,9 @@ impl Nodes {
     }
 
     fn remove_file(&mut self, node: usize, upload: u64) {
-        let mut names = open_fragments(&*self.nodes[node].files).unwrap();
-        names.retain(|name| name.upload.0 == upload);
-        names.truncate(1);
-        self.nodes[node].worker.run(FragmentJob::Remove { names });
+        let names = open_fragments(&*self.nodes[node].files).unwrap();
+        let name = names.iter().find(|name| name.upload.0 == upload).unwrap();
+        self.nodes[node].files.remove(&name.to_string()).unwrap();
         self.nodes[node].files.sync_dir().unwrap();
     }
 

@@ -168,6 +168,10 @@ impl BulkProcess {
         row.nodes().find(|node| *node != me && !seen.contains(node))
     }
 
+    pub(crate) fn save_listings(&self) -> Vec<Bytes> {
+        self.directory.save_listings(self.machine.fragments()).collect()
+    }
+
     /// Crashes the next job in the middle of a disk operation, and returns that job.
     pub(crate) fn interrupt(&mut self, files: &SimFiles, seed: u64) -> Option<FragmentJob> {
         let (_, job) = self.jobs.pop_first()?;
@@ -293,14 +297,29 @@ fn options(
 }
 
 impl World {
+    /// Opens the fragments' directory of a starting node, and checks what the node finds there.
+    fn open_fragments(
+        &mut self,
+        number: u16,
+    ) -> Result<(Arc<FragmentDirectory<SimFiles>>, Vec<FragmentName>), FileError> {
+        let node = &mut self.nodes[usize::from(number)];
+        let (files, saved) = (fragments_of(&node.files), std::mem::take(&mut node.listings));
+        let planted = self.plan.planted.as_deref().and_then(kvorum_store::Planted::named);
+        let (directory, held) = FragmentDirectory::open_saved(Arc::new(files), saved, planted)?;
+        if directory.restored_subdirectories() > 0 {
+            self.reached.mark(Rare::ListingRestored);
+            let copy = fragments_of(&node.files.snapshot());
+            let (_, listed) = FragmentDirectory::open(Arc::new(copy))?;
+            self.report(p17_fragment_gc::check_restored(&held, &listed), Some(number), None);
+        }
+        self.check_start(number, &held);
+        Ok((Arc::new(directory), held))
+    }
+
     /// Creates the bulk machine of a starting node, if the plan has large values.
     pub(crate) fn open_bulk(&mut self, number: u16) -> Result<Option<Box<BulkProcess>>, FileError> {
         let Some(large) = self.plan.large else { return Ok(None) };
-        let node = &self.nodes[usize::from(number)];
-        let files = Arc::new(fragments_of(&node.files));
-        let (directory, held) = FragmentDirectory::open(files)?;
-        let directory = Arc::new(directory);
-        self.check_start(number, &held);
+        let (directory, held) = self.open_fragments(number)?;
         let node = &self.nodes[usize::from(number)];
         let (seed, view) = (node.draw(Purpose::BulkSeed), self.view_of(number));
         // A machine that restarts within one process run must not repeat its random numbers.
@@ -352,9 +371,8 @@ impl World {
     pub(crate) fn restart_bulk(&mut self, background_work: BackgroundWork) {
         self.background_work = background_work;
         for number in 0..self.plan.topology.nodes {
-            if self.bulk(number).is_none() {
-                continue;
-            }
+            let Some(bulk) = self.bulk(number) else { continue };
+            self.nodes[usize::from(number)].listings = bulk.save_listings();
             let Ok(begun) = self.open_bulk(number) else { continue };
             if let Some(process) = &mut self.nodes[usize::from(number)].process {
                 process.bulk = begun;

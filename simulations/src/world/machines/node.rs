@@ -198,6 +198,8 @@ pub(crate) struct Node {
     pub(crate) fragment_latency: Stream,
     /// Its saved placements by slice. They outlast a wipe, because a node must cope with saves of any age.
     pub(crate) placements: BTreeMap<u16, Bytes>,
+    /// The listings of its fragments that it has saved for the next start. They outlast a wipe too.
+    pub(crate) listings: Vec<Bytes>,
 }
 
 impl Node {
@@ -231,6 +233,7 @@ impl Node {
             actors: vec![None; plan.topology.keys.into()],
             latency: [latency(0), latency(1), latency(2), latency(3)],
             placements: BTreeMap::new(),
+            listings: Vec::new(),
             fragment_latency: Stream::new(plan.seed, Purpose::FragmentLatency, number.into()),
         }
     }
@@ -438,6 +441,10 @@ impl World {
         let node = &mut self.nodes[usize::from(number)];
         let Some(mut process) = node.process.take() else { return };
         let seed = node.draw(Purpose::DiskRemains);
+        // A real node saves them only at a clean stop. Here the disk may still change afterwards.
+        if let Some(bulk) = process.bulk.as_ref().filter(|_| seed >> 8 & 1 == 0) {
+            node.listings = bulk.save_listings();
+        }
         let bulk = process.bulk.as_mut().filter(|_| death.within_io && seed & 1 == 0);
         let fragment_job = bulk.and_then(|bulk| bulk.interrupt(&node.files, seed >> 1));
         let within_io = fragment_job.is_some()

@@ -47,6 +47,14 @@ impl Part {
         Part { head: Arc::new(head), pieces: pieces.collect(), length }
     }
 
+    /// A part of another key for each `number`.
+    pub(crate) fn of_key(number: u32, coding: Coding, length: u32) -> Part {
+        let part = Part::new(number, coding, length);
+        let head =
+            FragmentHead { key: key(&format!("k{number}")), ..FragmentHead::clone(&part.head) };
+        Part { head: Arc::new(head), ..part }
+    }
+
     pub(crate) fn name(&self) -> FragmentName {
         self.head.name()
     }
