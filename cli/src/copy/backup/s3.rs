@@ -12,7 +12,7 @@ use object_store::path::Path;
 use object_store::prefix::PrefixStore;
 use object_store::{ClientConfigKey, CredentialProvider, Error, RetryConfig};
 use rustls::pki_types::CertificateDer;
-use rustls::pki_types::pem::{self, PemObject};
+use rustls::pki_types::pem::PemObject;
 use tokio::time::timeout;
 
 use crate::copy::backup::credentials::{CheckedCredentials, TokenFile, UnusableToken, WORD_BYTES};
@@ -148,19 +148,24 @@ pub(super) fn authority_advice() -> String {
     let Some(file) = env::var_os("SSL_CERT_FILE").filter(|it| !it.is_empty()) else {
         return "Name the store's certificate authority in SSL_CERT_FILE. AWS_CA_BUNDLE is not read.".into();
     };
-    let text = fs::read(&file).unwrap_or_default();
-    let read = CertificateDer::pem_slice_iter(&text).flatten().count();
-    let present = String::from_utf8_lossy(&text).matches("CERTIFICATE-----").count() / 2;
-    let fault = match CertificateDer::from_pem_file(&file) {
-        _ if read < present => {
-            "has a certificate that is not read. Each must begin with the line -----BEGIN CERTIFICATE-----, without a byte order mark"
-                .to_owned()
-        }
-        Ok(_) => "lacks the store's certificate authority".to_owned(),
-        Err(pem::Error::Io(error)) => format!("cannot be read: {error}"),
-        Err(_) => "has no certificate in PEM".to_owned(),
+    let fault = match fs::read(&file) {
+        Ok(text) => fault_of_authorities(&text).to_owned(),
+        Err(error) => format!("cannot be read: {error}"),
     };
     format!("SSL_CERT_FILE names {}, which {fault}.", file.display())
+}
+
+/// Why a file of certificate authorities has not made the store trusted.
+fn fault_of_authorities(text: &[u8]) -> &'static str {
+    let read = CertificateDer::pem_slice_iter(text).flatten().count();
+    let present = String::from_utf8_lossy(text).matches("CERTIFICATE-----").count() / 2;
+    if read < present {
+        "has a certificate that is not read. Each must begin with the line -----BEGIN CERTIFICATE-----, without a byte order mark"
+    } else if read > 0 {
+        "lacks the store's certificate authority"
+    } else {
+        "has no certificate in PEM"
+    }
 }
 
 /// The library adds a timeout to the current time, and panics if the sum overflows. It reports other wrong values itself.
