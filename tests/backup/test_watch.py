@@ -11,6 +11,7 @@ import pytest
 from harness import KV, metrics, until
 from support import Writers
 
+from kvorum import put_item
 from kvorum.watch import NEVER_MS
 
 
@@ -113,6 +114,26 @@ def test_a_version_that_a_killed_watch_has_printed_is_reported_as_removed(cluste
     docs = site.connect().bucket("docs")
     docs.delete_version(b"conf", docs.versions(b"conf")[0].revision)
     assert events(site.kv(*watch, "--once", "--json")) == [("conf", ["good"])]
+
+
+def test_a_few_changes_do_not_rewrite_a_large_state_and_are_not_repeated(cluster):
+    site = cluster(1)
+    bucket = site.connect().bucket("default")
+    for first in range(0, 1_000, 250):
+        bucket.put_batch([put_item(b"%d" % number, b"old") for number in range(first, first + 250)])
+    watch = ["watch", "--state", "state"]
+    site.kv(*watch, "--once")
+    before = json.loads((site.dir / "state").read_text())
+    site.kv("delete", "7")
+    running = site.start(*watch)["process"]
+    site.kv("put", "new", "value")
+    # Each key's second line has its digest.
+    until(lambda: (site.dir / ".state.printed").read_text().count(" ") == 2)
+    running.kill()
+    running.wait()
+    assert json.loads((site.dir / "state").read_text())["digests"] == before["digests"]
+    site.kv("delete", "8")
+    assert events(site.kv(*watch, "--once", "--json")) == [("8", [])]
 
 
 def test_a_second_watch_on_one_state_is_refused(cluster):

@@ -68,9 +68,6 @@ const SAVE_EVERY: Duration = Duration::from_secs(1);
 /// How long the watch may take to stop after a signal.
 const STOP_PATIENCE: Duration = Duration::from_secs(5);
 
-/// The digest of a key that was printed, but not saved. It differs from that of a deleted key, and from those of values.
-const UNSAVED_DIGEST: u128 = 1;
-
 /// The state file. The prefix and the keys are base64.
 #[derive(Serialize, Deserialize)]
 struct Saved {
@@ -153,7 +150,7 @@ async fn follow(options: &WatchArguments, output: Output) -> Outcome<ExitCode> {
         }
         let began = Instant::now();
         if !std::mem::replace(&mut is_saved, true) {
-            save(&watch, &mut journal)?;
+            options.save_changes(&watch, &client.topology(), &mut journal)?;
         }
         // Saving many keys takes at most a tenth of the time.
         due = began + SAVE_EVERY.max(began.elapsed() * 10);
@@ -253,15 +250,13 @@ impl WatchArguments {
         saved.and_then(decoded).ok_or_else(|| not_a_state(path))
     }
 
-    /// Marks the keys in `state` that a killed run has printed since its last save.
+    /// Adds to `state` what a killed run has printed since it last wrote the state file.
     fn open_journal(&self, state: &mut BTreeMap<Key, u128>) -> Outcome<Option<Journal>> {
         let Some(path) = &self.state else { return Ok(None) };
         let Some(journal) = Journal::of(path)? else { return Ok(None) };
         // Removing the state file starts a new watch.
         if path.exists() {
-            for key in journal.read()? {
-                state.insert(key, UNSAVED_DIGEST);
-            }
+            journal.replay(state)?;
         }
         Ok(Some(journal))
     }
@@ -282,6 +277,19 @@ impl WatchArguments {
         Err(Failure::usage(format!("{} is the state of a watch of {other}", path.display()))
             .advise("Give --state a new file, to start with all keys.")
             .advise("After a failover, or if all nodes were replaced, add --other-cluster once."))
+    }
+
+    /// Like [`WatchArguments::save`], but leaves a few changes of a large state in the journal.
+    fn save_changes(
+        &self,
+        watch: &Watch,
+        topology: &Topology,
+        journal: &mut Option<Journal>,
+    ) -> Outcome<()> {
+        match journal.as_mut().filter(|it| it.is_short_for(watch.state().len())) {
+            Some(journal) => journal.save_digests(watch.state()),
+            None => self.save(watch, topology, journal),
+        }
     }
 
     fn save(

@@ -1,8 +1,17 @@
 //! The keys that a watch has printed since it last saved its state.
 //!
 //! The state is saved after its events. If the watch is killed in between, the state lacks a change that the reader has seen. Without this
-//! journal, the next run would not report that it was undone. It is not synced, because a sync for each key would be slow.
+//! journal, the next run would not report that it was undone. A key is added without a sync, which would be slow.
+//!
+//! Rewriting a large state for a few changes would be slow too. So the journal also takes the digests of those changes, until it is long.
+//!
+//! ```text
+//!   KEY           is about to be printed
+//!   KEY DIGEST    was printed, and has this digest in the state
+//!   KEY -         was printed, and is not in the state
+//! ```
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
 use std::io::{self, BufRead, BufReader, Write};
 use std::path::{Path, PathBuf};
@@ -11,13 +20,23 @@ use kvorum_protocol::Key;
 
 use crate::terminal::encoding::{base64, from_base64};
 use crate::terminal::failure::{Failure, Outcome};
-use crate::terminal::files::{Target, beside, create_state, inherit, open_state};
+use crate::terminal::files::{Target, beside, create_state, inherit, open_state, sync_parent};
 
-/// A file beside the state, with one key in base64 on each line. It exists only while it has keys.
+/// The digest of a key that was printed, but not saved. It differs from that of a deleted key, and from those of values.
+const UNSAVED_DIGEST: u128 = 1;
+
+/// A state of fewer keys is as quick to rewrite as the journal is to extend.
+const LARGE_STATE_KEYS: usize = 1_000;
+
+/// A file beside the state, whose keys are in base64. It exists only while it has keys.
 pub(super) struct Journal {
     path: PathBuf,
     state: PathBuf,
     file: Option<File>,
+    /// The number of keys that were added since it was last cleared.
+    added: usize,
+    /// Those whose digests it lacks.
+    unsaved: BTreeSet<Key>,
 }
 
 impl Journal {
@@ -25,16 +44,18 @@ impl Journal {
     pub(super) fn of(state: &Path) -> Outcome<Option<Journal>> {
         match Target::of(state).map_err(|error| Failure::file("write", state, &error))? {
             Target::File(state) => {
-                Ok(Some(Journal { path: beside(&state, "printed"), state, file: None }))
+                let path = beside(&state, "printed");
+                Ok(Some(Journal { path, state, file: None, added: 0, unsaved: BTreeSet::new() }))
             }
             Target::Stream(_) => Ok(None),
         }
     }
 
-    /// The keys that an earlier run has left.
-    pub(super) fn read(&self) -> Outcome<Vec<Key>> {
-        let Some(file) = open_state(&self.path)? else { return Ok(Vec::new()) };
-        keys_in(BufReader::new(file)).map_err(|error| Failure::file("read", &self.path, &error))
+    /// Applies what an earlier run has left to its saved state.
+    pub(super) fn replay(&self, state: &mut BTreeMap<Key, u128>) -> Outcome<()> {
+        let Some(file) = open_state(&self.path)? else { return Ok(()) };
+        replay(BufReader::new(file), state)
+            .map_err(|error| Failure::file("read", &self.path, &error))
     }
 
     /// Records a key before it is printed.
@@ -50,12 +71,35 @@ impl Journal {
             }
         };
         let line = base64(key.as_bytes()) + "\n";
-        file.write_all(line.as_bytes()).map_err(unwritable)
+        file.write_all(line.as_bytes()).map_err(unwritable)?;
+        self.added += 1;
+        self.unsaved.insert(key.clone());
+        Ok(())
+    }
+
+    /// Whether saving the digests here costs much less than rewriting a state of this many keys.
+    pub(super) fn is_short_for(&self, state_keys: usize) -> bool {
+        state_keys >= LARGE_STATE_KEYS && self.added < state_keys / 4
+    }
+
+    /// Durably records the digests of the keys that were printed since the last call.
+    pub(super) fn save_digests(&mut self, state: &BTreeMap<Key, u128>) -> Outcome<()> {
+        let Some(file) = &mut self.file else { return Ok(()) };
+        let mut lines = String::new();
+        for key in std::mem::take(&mut self.unsaved) {
+            let digest = state.get(&key).map_or_else(|| "-".to_owned(), u128::to_string);
+            lines += &format!("{} {digest}\n", base64(key.as_bytes()));
+        }
+        file.write_all(lines.as_bytes())
+            .and_then(|()| file.sync_data())
+            .and_then(|()| sync_parent(&self.path))
+            .map_err(|error| Failure::file("write", &self.path, &error))
     }
 
     /// Forgets the keys, once the saved state has them.
     pub(super) fn clear(&mut self) -> Outcome<()> {
-        self.file = None;
+        (self.file, self.added) = (None, 0);
+        self.unsaved.clear();
         match fs::remove_file(&self.path) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => {
                 Err(Failure::file("remove", &self.path, &error))
@@ -65,30 +109,65 @@ impl Journal {
     }
 }
 
-fn keys_in(mut journal: impl BufRead) -> io::Result<Vec<Key>> {
-    let mut keys = Vec::new();
+fn replay(mut journal: impl BufRead, state: &mut BTreeMap<Key, u128>) -> io::Result<()> {
     let mut line = Vec::new();
     while journal.read_until(b'\n', &mut line)? > 0 {
-        // The key of a torn line was never printed, and what is left of it may decode to another key.
-        if let Some(bytes) = line.strip_suffix(b"\n").and_then(from_base64) {
-            keys.extend(Key::new(bytes).ok());
+        // The key of a torn line was never printed, or has an earlier line. What is left of it may decode to another key or digest.
+        match line.strip_suffix(b"\n").and_then(parse) {
+            Some((key, Some(digest))) => drop(state.insert(key, digest)),
+            Some((key, None)) => drop(state.remove(&key)),
+            None => {}
         }
         line.clear();
     }
-    Ok(keys)
+    Ok(())
+}
+
+/// A line's key, and its digest in the state.
+fn parse(line: &[u8]) -> Option<(Key, Option<u128>)> {
+    let line = str::from_utf8(line).ok()?;
+    let (key, digest) = match line.split_once(' ') {
+        None => (line, Some(UNSAVED_DIGEST)),
+        Some((key, "-")) => (key, None),
+        Some((key, digest)) => (key, Some(digest.parse().ok()?)),
+    };
+    Some((Key::new(from_base64(key.as_bytes())?).ok()?, digest))
 }
 
 #[cfg(test)]
 mod tests {
-    use super::{Key, base64, keys_in};
+    use std::collections::BTreeMap;
+
+    use super::{Journal, Key, UNSAVED_DIGEST, base64, replay};
+
+    fn key(name: &str) -> Key {
+        Key::new(name.as_bytes().to_vec()).expect("a key")
+    }
 
     #[test]
     fn a_torn_line_names_no_key() {
-        let journal = format!("{}\n{}\n", base64(b"first"), base64(b"cart/17"));
-        let first = Key::new(b"first".to_vec()).expect("a key");
+        let journal = format!("{}\n{} 123\n", base64(b"first"), base64(b"cart/17"));
         for length in journal.find('\n').expect("a line") + 1..journal.len() {
-            let keys = keys_in(&journal.as_bytes()[..length]).expect("it is in memory");
-            assert_eq!(keys, std::slice::from_ref(&first), "{length} bytes");
+            let mut state = BTreeMap::new();
+            replay(&journal.as_bytes()[..length], &mut state).expect("it is in memory");
+            assert_eq!(state, [(key("first"), UNSAVED_DIGEST)].into(), "{length} bytes");
         }
+    }
+
+    #[test]
+    fn only_a_key_that_was_printed_after_the_last_digests_is_unsaved() {
+        let directory = tempfile::tempdir().expect("created");
+        let mut journal =
+            Journal::of(&directory.path().join("state")).ok().flatten().expect("a file");
+        for name in ["changed", "changed again", "deleted"] {
+            assert!(journal.add(&key(name)).is_ok());
+        }
+        let now = [(key("changed"), 20), (key("changed again"), 20), (key("same"), 10)].into();
+        assert!(journal.save_digests(&now).is_ok() && journal.add(&key("changed again")).is_ok());
+
+        let mut state = BTreeMap::from(["changed", "deleted", "same"].map(|it| (key(it), 10)));
+        assert!(journal.replay(&mut state).is_ok());
+        let expected = [("changed", 20), ("changed again", UNSAVED_DIGEST), ("same", 10)];
+        assert_eq!(state, expected.map(|(name, digest)| (key(name), digest)).into());
     }
 }
