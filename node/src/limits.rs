@@ -81,6 +81,9 @@ pub const SESSION_PATIENCE_MS: u64 = 20;
 /// than a person notices.
 pub const OWN_READ_PATIENCE_MS: u32 = 10;
 
+/// The same for a get of metadata. A listing queues many of those, and the other owners would have to send whole values.
+pub const OWN_HEAD_PATIENCE_MS: u32 = 500;
+
 /// The interval between a coordinator's gets that ask all owners, in milliseconds. A quiet node repairs on every get, and a busy one pays
 /// little to keep the latencies of all peers current.
 pub const READ_ALL_EVERY_MS: u64 = 10;

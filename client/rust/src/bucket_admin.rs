@@ -241,7 +241,10 @@ impl Bucket {
         };
         if rule != MergeRule::Consensus {
             // The coordinator may lack a version that the listing has found.
-            let read = self.get_stored(key.clone()).any_size().strict_majority().send().await?;
+            let read = match rule {
+                MergeRule::Siblings => self.stat(key.clone()).strict_majority().send().await?,
+                _ => self.get_stored(key.clone()).any_size().strict_majority().send().await?,
+            };
             let context = read.answer.context.unwrap_or(kvorum_protocol::Context::EMPTY);
             return unless_gone(self.delete(key).context(context).strict().send().await);
         }

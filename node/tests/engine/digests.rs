@@ -2,8 +2,9 @@
 
 use kvorum_node::engine::Input;
 use kvorum_node::peer_message::{FetchOutcome, PeerMessage};
-use kvorum_protocol::message::{Request, RequestError};
+use kvorum_protocol::message::{Get, GetValue, Request, RequestError};
 use kvorum_protocol::{Key, Replaces};
+use kvorum_store::limits::LEFT_OUT_VALUE_BYTES;
 
 use crate::cluster::{Cluster, error, get_done, key, node_id, values};
 
@@ -148,4 +149,56 @@ fn a_digest_that_matches_nothing_is_no_answer() {
     cluster.settle();
     let answer = error(cluster.reply(request).unwrap().clone());
     assert!(matches!(answer, RequestError::Unavailable { needed: 2, got: 1, .. }), "{answer:?}");
+}
+
+/// Three owners with a value that is long enough to have a head, after a restart that has emptied their caches.
+fn with_long_value() -> (Cluster, Vec<usize>, Key) {
+    let (mut cluster, owners, key) = healthy();
+    cluster.put(owners[0], &key, &"v".repeat(LEFT_OUT_VALUE_BYTES + 1), Replaces::Latest);
+    cluster.pass_ms(40_000);
+    for node in 0..3 {
+        cluster.kill(node);
+        cluster.restart(node);
+    }
+    cluster.settle();
+    cluster.nodes.iter_mut().for_each(|node| node.disk.whole_reads = 0);
+    (cluster, owners, key)
+}
+
+/// The sizes that a get of metadata reports.
+fn sizes(cluster: &mut Cluster, node: usize, key: &Key, strict: bool) -> Vec<u64> {
+    let mut get = Get { about_only: true, ..cluster.get_request(key) };
+    get.options.strict = strict;
+    get_done(cluster.call(node, Request::Get(get))).values.iter().map(GetValue::size).collect()
+}
+
+#[test]
+fn a_get_of_metadata_reads_no_long_value() {
+    for strict in [false, true] {
+        let (mut cluster, owners, key) = with_long_value();
+        assert_eq!(sizes(&mut cluster, owners[1], &key, strict), [LEFT_OUT_VALUE_BYTES as u64 + 1]);
+        assert!(cluster.nodes.iter().all(|node| node.disk.whole_reads == 0));
+    }
+}
+
+#[test]
+fn a_get_of_metadata_merges_whole_records_if_the_owners_differ() {
+    for coordinator in 0..3 {
+        let (mut cluster, owners, key) = with_long_value();
+        cluster.kill(owners[2]);
+        cluster.put(owners[0], &key, "sibling", Replaces::Nothing);
+        cluster.kill(owners[0]);
+        cluster.restart(owners[2]);
+        if coordinator == 0 {
+            cluster.kill(owners[1]);
+            cluster.restart(owners[0]);
+        }
+        let mut sizes = sizes(&mut cluster, owners[coordinator], &key, true);
+        sizes.sort_unstable();
+        assert_eq!(sizes, [7, LEFT_OUT_VALUE_BYTES as u64 + 1], "coordinator {coordinator}");
+        let record = cluster.record(&key);
+        let repaired = cluster.nodes[owners[2]].disk.peek(&record).unwrap();
+        let bytes: usize = repaired.values().map(|(_, version)| version.value.len()).sum();
+        assert_eq!(bytes, 7 + LEFT_OUT_VALUE_BYTES + 1);
+    }
 }

@@ -46,6 +46,8 @@ pub(crate) struct Disk {
     held_reads: VecDeque<StoreEvent>,
     /// How often the engine has set the compaction and scrub limits.
     pub(crate) upkeeps: usize,
+    /// How many reads have returned a whole record.
+    pub(crate) whole_reads: usize,
 }
 
 impl Disk {
@@ -73,6 +75,7 @@ impl Disk {
             holds_reads: false,
             held_reads: VecDeque::new(),
             upkeeps: 0,
+            whole_reads: 0,
         }
     }
 
@@ -162,6 +165,7 @@ impl Disk {
             }
             self.events.push_back(match event {
                 StoreEvent::Read { token, result, synced, rebuilding } => {
+                    self.whole_reads += 1;
                     let rebuilding = rebuilding || self.rebuilding;
                     StoreEvent::Read { token, result, synced, rebuilding }
                 }

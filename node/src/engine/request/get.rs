@@ -22,17 +22,18 @@
 //! Read repair does not wait for owners that may be down. A stale coordinator that returned newer data from its peers must not base its
 //! next write on its old local record.
 //!
-//! The steps have their own modules: `hedging`, `digests`, `fallbacks`, `confirm`, `session` and `reply`.
+//! The steps have their own modules: `hedging`, `digests`, `head`, `fallbacks`, `confirm`, `session` and `reply`.
 
 mod confirm;
 mod digests;
 mod fallbacks;
+mod head;
 mod hedging;
 mod reply;
 mod session;
 
 use kvorum_protocol::message::{GetDone, Happened, MergeRule, OwnerCause, Request, Response, Way};
-use kvorum_protocol::{EncodedSet, SetDigest};
+use kvorum_protocol::{EncodedSet, SetDigest, SetHead};
 use kvorum_ring::NodeId;
 use kvorum_store::StoreEvent;
 use smallvec::SmallVec;
@@ -161,6 +162,8 @@ pub(crate) struct Get {
     handover: Handover,
     holdings: Holdings,
     own: Own,
+    /// The head of the local record, while it may spare reading the rest.
+    head: Option<Box<SetHead>>,
     early_digests: SmallVec<EarlyDigest, 2>,
     /// Owners whose full record was requested, because their digest matched no local record.
     asked_whole: SmallVec<NodeId, 2>,
@@ -199,6 +202,7 @@ impl Get {
             handover: Handover::None,
             holdings: Holdings::default(),
             own: Own::Awaited,
+            head: None,
             early_digests: SmallVec::new(),
             asked_whole: SmallVec::new(),
             watches_own: false,
@@ -265,6 +269,9 @@ impl Get {
 
     /// Advances as far as the replies allow.
     fn advance(&mut self, turn: &mut Turn<'_>) -> Progress {
+        if self.answers_with_head(turn) {
+            return Progress::Done;
+        }
         if matches!(self.phase, Phase::Reading | Phase::Rereading) {
             let (rule, wall_ms) = (self.read.rule, self.read.look.expired_by_ms(turn));
             let is_found = self.holdings.is_found(|set| resolve::finds(set, rule, wall_ms));
@@ -363,6 +370,10 @@ impl Machine for Get {
                 };
                 self.receive(turn, turn.me, outcome, rebuilding);
                 self.compare_with(turn, own);
+            }
+            StoreEvent::Head { head, rebuilding, .. } => {
+                self.note_proof(turn.me, !rebuilding);
+                self.head = Some(head);
             }
             StoreEvent::Applied { set, changed: true, .. } => {
                 let live = set.live();

@@ -52,10 +52,18 @@ impl Get {
     /// Sets a timeout once only the local read is missing, so that other owners can serve the get if the local disk is slow.
     pub(super) fn watch_own(&mut self, turn: &mut Turn<'_>) {
         let is_last = matches!(self.own, Own::Awaited)
+            && self.head.is_none()
             && !self.early_digests.is_empty()
             && self.owners.got() + self.early_digests.len() >= self.owners.needed();
         if is_last && !std::mem::replace(&mut self.watches_own, true) {
-            let patience_ns = turn.now.after_ms(limits::OWN_READ_PATIENCE_MS.into());
+            let quarter_ms = remaining_ms(turn.now, self.deadline_ns) / 4;
+            let patience_ms = match self.needs_only_head(turn) {
+                true => {
+                    quarter_ms.clamp(limits::OWN_READ_PATIENCE_MS, limits::OWN_HEAD_PATIENCE_MS)
+                }
+                false => limits::OWN_READ_PATIENCE_MS,
+            };
+            let patience_ns = turn.now.after_ms(patience_ms.into());
             turn.wake_at(patience_ns.min(self.deadline_ns));
         }
     }

@@ -4,7 +4,6 @@
 //! which repairs the others and measures their latency. So do the gets that follow a delayed one, which bounds the share of delayed gets.
 
 use kvorum_ring::NodeId;
-use kvorum_store::StoreRequest;
 use kvorum_store::clock::NS_PER_MS;
 
 use super::{Asked, Get, Handover, Own, Read};
@@ -72,10 +71,10 @@ impl Get {
     pub(super) fn ask_owners(&self, turn: &mut Turn<'_>, is_wanted: impl Fn(&NodeId) -> bool) {
         let deadline_ms = remaining_ms(turn.now, self.deadline_ns);
         for node in self.owners.awaited().into_iter().filter(is_wanted) {
-            let key = self.read.place.key.clone();
             if node == turn.me {
-                turn.store(StoreRequest::Read { token: turn.token, key });
+                turn.store(self.own_read(turn));
             } else {
+                let key = self.read.place.key.clone();
                 turn.send(node, PeerMessage::Fetch { key, digest_only: true, deadline_ms });
             }
         }

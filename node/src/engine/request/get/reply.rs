@@ -47,6 +47,11 @@ impl Get {
                 if look == ReadMode::About {
                     values.iter_mut().for_each(GetValue::leave_out);
                 }
+                if let Some((dot, bytes)) = self.head.as_ref().map(|head| head.left_out)
+                    && let Some(value) = values.iter_mut().find(|value| value.dot == dot)
+                {
+                    value.left_out = Some(bytes.into());
+                }
                 look.response(GetDone { values, context, complete, owners, fallbacks, needed })
             }
             Shown::Merged(value) => {
