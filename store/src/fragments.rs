@@ -47,7 +47,7 @@ use kvorum_ring::{KeyHash, PartitionId};
 use crate::files::{FileError, FileErrorKind, FileOperation, Files, preallocate};
 use crate::limits;
 
-pub use directory::{FragmentDirectory, subdirectory_of};
+pub use directory::{FragmentDirectory, is_subdirectory, subdirectory_of};
 pub use worker::FragmentWorker;
 
 wire_struct! {

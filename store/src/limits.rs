@@ -295,8 +295,8 @@ pub const FRAGMENT_CELLS: usize = 128;
 /// Unsealed fragments that one worker keeps open: more than it usually writes at a time, but few compared with [`OPEN_SEGMENTS`].
 pub const OPEN_FRAGMENTS: usize = 64;
 
-/// Subdirectories with a restored listing that are listed in one job. At one job a minute, all 4,096 take about four hours.
-pub const VERIFIED_LISTINGS: usize = 16;
+/// The files of restored listings that one job verifies: a tenth of a second on a warm disk. There is a job about once a minute.
+pub const VERIFIED_FILES: usize = 100_000;
 
 /// Maximum unsynced bytes of a fragment. With more, sealing delays the log's syncs. With fewer, the frequent fragment syncs delay them.
 pub const UNSYNCED_FRAGMENT_BYTES: u64 = 4 * 1024 * 1024;

@@ -253,7 +253,14 @@ fn explain(error: &RunError) -> Failure {
             ExitCode::Usage
         }
         RunError::Locked { .. } | RunError::DuplicateNode(_) => ExitCode::Refused,
-        RunError::OtherOwner { .. } | RunError::Gone { .. } => ExitCode::Refused,
+        RunError::OtherOwner { .. } | RunError::OtherFragments { .. } | RunError::Gone { .. } => {
+            ExitCode::Refused
+        }
+        // A restart helps with the fragments only if a disk has yet to be mounted.
+        RunError::FragmentsLeft { .. }
+        | RunError::FragmentsMisplaced { .. }
+        | RunError::FragmentsNested { .. }
+        | RunError::FragmentsNotMovedBack { .. } => ExitCode::Usage,
         RunError::Join(
             JoinError::NameTaken { .. } | JoinError::OldMember { .. } | JoinError::Revoked { .. },
         ) => ExitCode::Refused,

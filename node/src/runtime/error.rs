@@ -210,6 +210,37 @@ pub enum RunError {
         /// The file that says that the node has used one.
         mark: PathBuf,
     },
+    /// `paths.fragments` was removed, but the default directory is empty. Nothing was changed.
+    #[error(
+        "paths.fragments is no longer set, but {path} has none of this node's files: set it again, or move all files of that directory to \
+         {path}. If its disk is lost, remove {mark}, and the other nodes reconstruct the fragments",
+        path = path.display(), mark = mark.display()
+    )]
+    FragmentsNotMovedBack {
+        /// The default directory.
+        path: PathBuf,
+        /// The file that says that the node has used another one.
+        mark: PathBuf,
+    },
+    /// A directory of the fragments cannot be listed or synced.
+    #[error("the fragments in {path} cannot be opened: {error}. Check that directory's permissions and its disk", path = path.display())]
+    FragmentsUnopenable {
+        /// The directory.
+        path: PathBuf,
+        /// The cause.
+        error: kvorum_store::FileError,
+    },
+    /// The fragments were moved to a directory below the configured one. Nothing was changed.
+    #[error(
+        "{nested} has fragments, but this node looks for them in {path}: move all its files there. If they are another node's, give this \
+         node a directory of its own in paths.fragments", nested = nested.display(), path = path.display()
+    )]
+    FragmentsNested {
+        /// The directory that has them.
+        nested: PathBuf,
+        /// The configured one.
+        path: PathBuf,
+    },
     /// The separate directory of the fragments was used with another log. No fragment was changed.
     #[error(
         "the fragments in {path} were stored with another log than the one in {log}: check that its disk is mounted, and paths.log. If \

@@ -409,7 +409,7 @@ fn start_bulk(
     let listings = log.join(LISTINGS);
     let (fragments, held) =
         FragmentDirectory::open_saved(Arc::new(files), take_listings(&listings), None)
-            .map_err(OpenError::from)?;
+            .map_err(|error| place.cannot_open(error))?;
     let fragments = Arc::new(fragments.requiring(place.required_file()));
     let restored_listings = fragments.restored_subdirectories();
     tracing::info!(

@@ -27,6 +27,11 @@ pub fn subdirectory_of(file: &str) -> &str {
     &file[..DIGITS]
 }
 
+/// Whether a directory of this name is one of the 4,096 subdirectories.
+pub fn is_subdirectory(name: &str) -> bool {
+    keys_of(name).is_some()
+}
+
 /// The subdirectory for a fragment.
 fn subdirectory_for(name: &FragmentName) -> String {
     subdirectory_of(&name.to_string()).to_owned()
@@ -94,9 +99,7 @@ impl<F: Files> FragmentDirectory<F> {
                     || Planted::OutdatedListingRestored.is_armed(planted)
             };
             let (place, names) = match saved.remove(&name).filter(is_current) {
-                Some(SavedListing { stamp, sum, names }) => {
-                    (Place::restored(files, stamp, sum), names)
-                }
+                Some(listing) => (Place::restored(files, &listing), listing.names),
                 None => Place::open(files)?,
             };
             sealed.extend(names.into_iter().filter(|it| keys.contains(&it.key)));
@@ -135,7 +138,7 @@ impl<F: Files> FragmentDirectory<F> {
 
     /// The number of subdirectories that have not been listed since their saved listing was restored.
     pub fn restored_subdirectories(&self) -> usize {
-        self.all_subdirectories().values().filter(|place| place.is_restored()).count()
+        self.all_subdirectories().values().filter(|place| place.restored_names() > 0).count()
     }
 
     /// Creates no fragments while the top directory lacks this file. Without it, the directory may be the mount point of an absent disk.
@@ -166,13 +169,18 @@ impl<F: Files> FragmentDirectory<F> {
         self.is_split.load(Ordering::Relaxed)
     }
 
-    /// Runs [`probe_fragments`](super::probe_fragments), without causing a listing.
+    /// Runs [`probe_fragments`](super::probe_fragments), without causing a listing. Also tests the subdirectories in which a change
+    /// has failed.
     ///
     /// # Errors
     /// The error that a fragment would get.
     pub fn probe(&self, options: FragmentOptions) -> Result<(), FragmentError> {
         self.check_presence()?;
-        self.top.change_others(|files| super::probe_fragments(files, options))
+        self.top.change_others(|files| super::probe_fragments(files, options))?;
+        for subdirectory in self.all_subdirectories().values() {
+            subdirectory.probe_after_failure()?;
+        }
+        Ok(())
     }
 
     fn all_subdirectories(&self) -> BTreeMap<String, Arc<Place<F>>> {
@@ -272,13 +280,18 @@ impl<F: Files> FragmentDirectory<F> {
 
     /// Lists the fragments of the keys whose directories another process has changed. A directory that cannot be read has none.
     ///
-    /// It also lists a few of the restored subdirectories, because a file system repair removes names without changing the stamp.
+    /// It also lists some of the restored subdirectories. A stamp misses a file system repair, and a removal during this node's own change.
     pub(super) fn list_changed(&self) -> FragmentListing {
         let all = self.all_subdirectories();
         let has_top_changed = self.top.has_changed();
-        let restored = all.iter().filter(|(_, place)| place.is_restored());
-        let to_verify =
-            BTreeSet::from_iter(restored.take(limits::VERIFIED_LISTINGS).map(|(name, _)| name));
+        let mut files_left = limits::VERIFIED_FILES;
+        let mut to_verify = BTreeSet::new();
+        for (name, place) in &all {
+            if files_left > 0 && place.restored_names() > 0 {
+                files_left = files_left.saturating_sub(place.restored_names());
+                to_verify.insert(name);
+            }
+        }
         let changed = all.iter().filter(|(name, place)| {
             has_top_changed || place.has_changed() || to_verify.contains(name)
         });

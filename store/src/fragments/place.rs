@@ -3,9 +3,11 @@
 //! Its [stamp](Files::stamp) is followed through this node's own changes, so it is listed again only after another process has changed it.
 //! A checksum of its names is followed in the same way. That proves at a stop whether a list of names is complete (`saved.rs`).
 
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use super::{FragmentName, UNSEALED, open_fragments};
+use super::saved::SavedListing;
+use super::{FragmentName, PROBE, UNSEALED, open_fragments, remove_probe};
 use crate::files::{FileError, FileErrorKind, Files};
 use crate::random::mix;
 
@@ -47,8 +49,8 @@ struct Known {
     stamp: Option<u64>,
     /// `None` once another process has changed the directory, or a change has failed.
     sum: Option<NameSum>,
-    /// Its names were restored, and it has not been listed since.
-    is_restored: bool,
+    /// The number of names that were restored; 0 once it has been listed.
+    restored_names: usize,
 }
 
 /// The top directory, or a subdirectory.
@@ -57,13 +59,15 @@ pub(super) struct Place<F> {
     known: Mutex<Known>,
     /// Whether a power cut could bring back a removed file. Locked during the sync that ends this.
     has_unsynced_removal: Mutex<bool>,
+    /// A change has failed, and no probe has succeeded since.
+    has_failed: AtomicBool,
 }
 
 /// Opening.
 impl<F: Files> Place<F> {
     fn new(files: Arc<F>, known: Known) -> Arc<Place<F>> {
-        let has_unsynced_removal = Mutex::new(false);
-        Arc::new(Place { files, known: Mutex::new(known), has_unsynced_removal })
+        let (has_unsynced_removal, has_failed) = (Mutex::new(false), AtomicBool::new(false));
+        Arc::new(Place { files, known: Mutex::new(known), has_unsynced_removal, has_failed })
     }
 
     /// A directory of which nothing is known. Does no I/O.
@@ -73,20 +77,21 @@ impl<F: Files> Place<F> {
 
     /// A directory that was just created.
     pub(super) fn empty(files: Arc<F>) -> Arc<Place<F>> {
-        let known = Known { stamp: files.stamp(), sum: Some(NameSum(0)), is_restored: false };
+        let known = Known { stamp: files.stamp(), sum: Some(NameSum(0)), restored_names: 0 };
         Place::new(files, known)
     }
 
     /// A directory whose names were saved, and which still has the stamp that it had then.
-    pub(super) fn restored(files: Arc<F>, stamp: u64, sum: NameSum) -> Arc<Place<F>> {
-        Place::new(files, Known { stamp: Some(stamp), sum: Some(sum), is_restored: true })
+    pub(super) fn restored(files: Arc<F>, listing: &SavedListing) -> Arc<Place<F>> {
+        let (stamp, sum) = (Some(listing.stamp), Some(listing.sum));
+        Place::new(files, Known { stamp, sum, restored_names: listing.names.len() })
     }
 
     /// Lists the sealed fragments, and removes what an earlier run has left unfinished. No other thread uses the directory yet.
     pub(super) fn open(files: Arc<F>) -> Result<(Arc<Place<F>>, Vec<FragmentName>), FileError> {
         let sealed = open_fragments(&*files)?;
         let (stamp, sum) = (files.stamp(), Some(NameSum::of(&sealed)));
-        Ok((Place::new(files, Known { stamp, sum, is_restored: false }), sealed))
+        Ok((Place::new(files, Known { stamp, sum, restored_names: 0 }), sealed))
     }
 }
 
@@ -128,7 +133,10 @@ impl<F: Files> Place<F> {
         match &result {
             Ok(_) => known.sum = known.sum.map(next_sum),
             Err(error) if error.is_not_found() || error.kind == FileErrorKind::AlreadyExists => {}
-            Err(_) => known.sum = None,
+            Err(_) => {
+                known.sum = None;
+                self.has_failed.store(true, Ordering::Relaxed);
+            }
         }
         result
     }
@@ -163,6 +171,26 @@ impl<F: Files> Place<F> {
         }
     }
 
+    /// If a change has failed here, tests whether a file can be created and removed again.
+    pub(super) fn probe_after_failure(&self) -> Result<(), FileError> {
+        if !self.has_failed.load(Ordering::Relaxed) {
+            return Ok(());
+        }
+        let probe = |files: &F| {
+            remove_probe(files)?;
+            files.create(PROBE)?;
+            remove_probe(files)
+        };
+        match self.change_others(probe) {
+            // A directory that is gone is created again for the next fragment.
+            Err(error) if !error.is_not_found() => Err(error),
+            _ => {
+                self.has_failed.store(false, Ordering::Relaxed);
+                Ok(())
+            }
+        }
+    }
+
     pub(super) fn sync_removals(&self) -> Result<(), FileError> {
         let mut has_unsynced_removal = self.has_unsynced_removal();
         if *has_unsynced_removal {
@@ -181,8 +209,8 @@ impl<F: Files> Place<F> {
         known.stamp.is_none() || known.stamp != self.files.stamp()
     }
 
-    pub(super) fn is_restored(&self) -> bool {
-        self.known().is_restored
+    pub(super) fn restored_names(&self) -> usize {
+        self.known().restored_names
     }
 
     pub(super) fn list(&self) -> Result<Vec<String>, FileError> {
@@ -190,7 +218,7 @@ impl<F: Files> Place<F> {
             // The stamp is taken first, so that a change during the listing causes another one.
             let (mut known, stamp) = (self.known(), self.files.stamp());
             let sum = known.sum.filter(|_| known.stamp == stamp);
-            *known = Known { stamp, sum, is_restored: false };
+            *known = Known { stamp, sum, restored_names: 0 };
         }
         self.files.list().inspect_err(|_| *self.known() = Known::default())
     }

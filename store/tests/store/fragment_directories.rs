@@ -6,8 +6,10 @@ use std::fs;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use kvorum_protocol::{Actor, PartId};
+use kvorum_ring::KeyHash;
 use kvorum_store::fragments::subdirectory_of;
-use kvorum_store::limits::VERIFIED_LISTINGS;
+use kvorum_store::limits::VERIFIED_FILES;
 use kvorum_store::sim_files::{Fault, SimFiles};
 use kvorum_store::{
     DiskFiles, Files, FragmentDirectory, FragmentDone, FragmentJob, FragmentListing, FragmentName,
@@ -222,14 +224,41 @@ fn a_corrupt_listing_is_ignored() {
 }
 
 #[test]
-fn restored_subdirectories_are_listed_later_a_few_at_a_time() {
+fn restored_subdirectories_are_listed_later_a_limited_number_of_files_at_a_time() {
     let files = SimFiles::new();
-    let (mut holder, directory) = start(files.clone());
-    directory.split();
-    let names = store_apart(&mut holder, VERIFIED_LISTINGS + 3);
-    let saved = directory.save_listings(names.iter().copied());
+    let sizes = [VERIFIED_FILES - 1, 2, 3];
+    for (prefix, size) in (0_u128..).zip(sizes) {
+        for part in 0..size as u64 {
+            let (key, upload) = (KeyHash(prefix << 120), Actor(0));
+            let file = FragmentName { key, upload, part: PartId(part), index: 0 }.to_string();
+            files.directory(subdirectory_of(&file)).create(&file).unwrap();
+        }
+    }
+    let (holder, directory) = start(files.clone());
+    let saved = directory.save_listings(holder.found.into_iter());
     let (directory, found) = FragmentDirectory::open_saved(Arc::new(files), saved, None).unwrap();
     let mut holder = Holder { worker: FragmentWorker::sharing(Arc::new(directory), NARROW), found };
-    let listed = [(); 3].map(|()| list_changed(&mut holder).names);
-    assert_eq!(listed, [&names[..VERIFIED_LISTINGS], &names[VERIFIED_LISTINGS..], &[]]);
+    let listed = [(); 3].map(|()| list_changed(&mut holder).names.len());
+    assert_eq!(listed, [VERIFIED_FILES + 1, 3, 0]);
+}
+
+#[test]
+fn a_probe_also_tests_a_subdirectory_until_it_works_again() {
+    let (files, [part, ..]) = (SimFiles::new(), parts());
+    let (mut holder, directory) = start(files.clone());
+    directory.split();
+    holder.store(&part).unwrap();
+    let before = files.counts().operations;
+    directory.probe(NARROW).unwrap();
+    let operations_in_top = files.counts().operations - before;
+
+    // The first operation looks for the file in the top directory.
+    files.fail_nth(1, Fault::Eio);
+    let removal = holder.run(FragmentJob::Remove { names: vec![part.name()] });
+    assert!(matches!(removal, FragmentDone::Failed(_)));
+    files.fail_nth(operations_in_top, Fault::Eio);
+    assert!(directory.probe(NARROW).is_err());
+    directory.probe(NARROW).unwrap();
+    files.fail_nth(operations_in_top, Fault::Eio);
+    directory.probe(NARROW).unwrap();
 }

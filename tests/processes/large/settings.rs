@@ -24,10 +24,10 @@ fn set_fragments_path(site: &Site, path: &str) {
 }
 
 /// The error of a start that is refused.
-fn refused_start(site: &Site) -> String {
+fn refused_start(site: &Site, code: i32) -> String {
     let directory = site.directory("n1").display().to_string();
     let run = site.kv(&["node", "start", &directory]);
-    assert_ne!(run.code, Some(0));
+    assert_eq!(run.code, Some(code), "{}", run.stderr);
     run.stderr
 }
 
@@ -39,14 +39,18 @@ fn fragments_move_to_their_own_directory_as_the_manual_says() {
     site.stop("n1");
 
     set_fragments_path(&site, "index/fragments");
-    assert!(refused_start(&site).contains("must not be in the directory"));
+    assert!(refused_start(&site, 2).contains("must not be in the directory"));
     set_fragments_path(&site, "../disk");
-    assert!(refused_start(&site).contains("still has files"));
+    assert!(refused_start(&site, 2).contains("still has files"));
     let (old, new) = (site.directory("n1/log/fragments"), site.directory("disk"));
+    fs::create_dir(&new).expect("created");
+    fs::rename(&old, new.join("fragments")).expect("moved");
+    assert!(refused_start(&site, 2).contains("but this node looks for them in"));
+    fs::rename(new.join("fragments"), &old).expect("moved");
     fs::rename(&old, &new).expect("moved");
     let foreign = format!("{} of another\n", site.id("n1"));
     fs::write(new.join("owner"), foreign).expect("written");
-    assert!(refused_start(&site).contains("of cluster another"));
+    assert!(refused_start(&site, 5).contains("of cluster another"));
     fs::remove_file(new.join("owner")).expect("removed");
 
     fs::create_dir_all(old.join("0a1")).expect("created");
@@ -56,16 +60,16 @@ fn fragments_move_to_their_own_directory_as_the_manual_says() {
     let (log, unmounted) = (site.directory("n1/log"), site.directory("unmounted"));
     fs::rename(&log, &unmounted).expect("moved");
     for _ in 0..2 {
-        assert!(refused_start(&site).contains("with another log"));
+        assert!(refused_start(&site, 3).contains("with another log"));
     }
     fs::remove_dir_all(&log).expect("removed");
     fs::rename(&unmounted, &log).expect("moved");
     fs::remove_dir(old.join("0a1")).expect("removed");
     fs::rename(&new, &unmounted).expect("moved");
-    assert!(refused_start(&site).contains("has none of this node's files"));
+    assert!(refused_start(&site, 3).contains("has none of this node's files"));
     fs::create_dir(&new).expect("created");
     fs::write(new.join("NOT_MOUNTED"), "").expect("written");
-    assert!(refused_start(&site).contains("has none of this node's files"));
+    assert!(refused_start(&site, 3).contains("has none of this node's files"));
     fs::remove_dir_all(&new).expect("removed");
     fs::rename(&unmounted, &new).expect("moved");
 
@@ -89,6 +93,28 @@ fn fragments_move_to_their_own_directory_as_the_manual_says() {
     fs::rename(&unmounted, &new).expect("moved");
     site.patiently(&["get", "film", "--file", "copy"]);
     site.patiently(&["put", "third", "--file", "film"]);
+}
+
+#[test]
+fn fragments_must_move_back_before_their_setting_is_removed() {
+    let mut site = Site::start(1);
+    site.stop("n1");
+    set_fragments_path(&site, "../disk");
+    site.start_node("n1");
+    site.is_healthy();
+    fs::write(site.home().join("film"), large(2)).expect("written");
+    site.kv(&["put", "film", "--file", "film"]).expect(0);
+    site.stop("n1");
+
+    set_fragments_path(&site, "log/fragments");
+    assert!(refused_start(&site, 2).contains("is no longer set"));
+    let default = site.directory("n1/log/fragments");
+    fs::rename(site.directory("disk"), default.join("disk")).expect("moved");
+    assert!(refused_start(&site, 2).contains("but this node looks for them in"));
+    fs::rename(default.join("disk"), site.directory("disk")).expect("moved");
+    fs::rename(site.directory("disk"), default).expect("moved");
+    site.start_node("n1");
+    site.patiently(&["get", "film", "--file", "copy"]);
 }
 
 #[test]

@@ -7,7 +7,8 @@
 use std::fs::{self, DirEntry};
 use std::path::{Path, PathBuf};
 
-use kvorum_store::{FragmentName, FragmentOptions};
+use kvorum_store::fragments::is_subdirectory;
+use kvorum_store::{FileError, FragmentName, FragmentOptions};
 
 use crate::config::Config;
 use crate::runtime::error::RunError;
@@ -42,8 +43,9 @@ impl FragmentsPath {
 
     /// Refuses a setting under which the node would remove fragments, or overlook its own.
     pub(crate) fn check(&self, config: &Config) -> Result<(), RunError> {
+        let mark = self.log.join(HAD_FRAGMENTS_PATH);
         if !self.is_separate() {
-            return Ok(());
+            return self.check_moved_back(mark);
         }
         let is_within = |other: &PathBuf| {
             self.path.starts_with(other) || place_of(&self.path).starts_with(place_of(other))
@@ -55,7 +57,9 @@ impl FragmentsPath {
         if has_fragments(&old) {
             return Err(RunError::FragmentsLeft { old, new: self.path.clone() });
         }
-        let mark = self.log.join(HAD_FRAGMENTS_PATH);
+        if self.is_new() {
+            self.check_not_nested()?;
+        }
         if mark.exists() && self.is_new() && !has_fragments(&self.path) {
             return Err(RunError::FragmentsAbsent { path: self.path.clone(), mark });
         }
@@ -69,6 +73,34 @@ impl FragmentsPath {
             })?;
         }
         Ok(())
+    }
+
+    /// Refuses the default directory if the node has last used a separate one, and its fragments are not here.
+    fn check_moved_back(&self, mark: PathBuf) -> Result<(), RunError> {
+        if !mark.exists() {
+            return Ok(());
+        }
+        self.check_not_nested()?;
+        // The owner's file shows that a directory without fragments was moved.
+        if has_fragments(&self.path) || self.path.join(OWNER_FILE).exists() {
+            return Ok(());
+        }
+        Err(RunError::FragmentsNotMovedBack { path: self.path.clone(), mark })
+    }
+
+    /// Refuses a directory into which the former one was moved as a whole, instead of its contents.
+    fn check_not_nested(&self) -> Result<(), RunError> {
+        let is_nested = |entry: &DirEntry| {
+            let is_own = entry.file_name().to_str().is_some_and(is_subdirectory);
+            let is_directory = entry.file_type().is_ok_and(|kind| kind.is_dir());
+            is_directory && !is_own && has_fragments(&entry.path())
+        };
+        match entries(&self.path).find(is_nested) {
+            Some(nested) => {
+                Err(RunError::FragmentsNested { nested: nested.path(), path: self.path.clone() })
+            }
+            None => Ok(()),
+        }
     }
 
     /// Refuses fragments that were stored with another log than the one that is open.
@@ -107,6 +139,15 @@ impl FragmentsPath {
         Ok(())
     }
 
+    /// The error for a directory that the store has failed to open. It names a subdirectory that cannot be read, if there is one.
+    pub(crate) fn cannot_open(&self, error: FileError) -> RunError {
+        let subdirectories =
+            entries(&self.path).filter(|it| it.file_name().to_str().is_some_and(is_subdirectory));
+        let unreadable = subdirectories.map(|it| it.path()).find(|it| fs::read_dir(it).is_err());
+        let path = unreadable.unwrap_or_else(|| self.path.clone());
+        RunError::FragmentsUnopenable { path, error }
+    }
+
     /// The file whose absence shows that the directory's disk was unmounted or replaced.
     pub(crate) fn required_file(&self) -> Option<&'static str> {
         self.is_separate().then_some(OWNER_FILE)
@@ -130,9 +171,12 @@ fn log_line(store_id: u128) -> String {
     format!("log {store_id:032x}")
 }
 
+fn entries(directory: &Path) -> impl Iterator<Item = DirEntry> + use<> {
+    fs::read_dir(directory).into_iter().flatten().flatten()
+}
+
 /// Whether a directory or one of its direct subdirectories has a fragment. Other files, such as a note in a mount point, do not count.
 fn has_fragments(directory: &Path) -> bool {
-    let entries = |directory: &Path| fs::read_dir(directory).into_iter().flatten().flatten();
     let is_fragment =
         |entry: &DirEntry| entry.file_name().to_str().and_then(FragmentName::parse).is_some();
     entries(directory)
