@@ -26,11 +26,17 @@ pub const BALLOT_BACKOFF_DOUBLINGS: u32 = 5;
 /// How long a get in a `consensus` bucket waits for the digests of a bare majority before it asks all owners, in milliseconds.
 pub const DIGEST_PATIENCE_MS: u64 = 20;
 
+/// The same for a record with a long value, which asking all owners sends to each. That would delay the digests of other gets in turn.
+pub const LONG_DIGEST_PATIENCE_MS: u64 = 500;
+
 /// How far revisions jump when a majority of some replica set is declared lost: more than a key's writes in years.
 pub const REVISIONS_SKIPPED: u64 = 1 << 40;
 
 /// The gets that one listing runs at once to decide its keys.
 pub const LIST_GETS: usize = 128;
+
+/// The bytes of the values of those gets. A get sends its record to the other owners if one differs, and a peer's queue takes 32 MiB.
+pub const LIST_GET_BYTES: u64 = 8 << 20;
 
 /// The metadata at which a page of a listing ends early. It keeps the reply well below the frame limit.
 pub const LIST_DETAIL_BYTES: usize = 4 << 20;

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use kvorum_protocol::limits::DEADLINE_MAX_MS;
+use kvorum_protocol::limits::INLINE_VALUE_BYTES;
 use kvorum_protocol::message::{
     Bucket as BucketDescription, BucketRequest, BucketSet, BucketSettings, Buckets, CatalogList,
     KeyVersions, Nothing, Request, Response,
@@ -218,7 +219,7 @@ impl Bucket {
         let fetch = |after| self.list(Bytes::new()).resume(after).send_versions(true);
         let mut pages = Pages::new();
         while let Some(page) = pages.next(fetch).await? {
-            for items in page.items.chunks(limits::DELETES_AT_ONCE) {
+            for items in page.items.chunks(deletes_at_once(&page.items)) {
                 let deletes = items.iter().map(|item| self.clone().clear_key(rule, item.clone()));
                 let mut outcome = Ok(());
                 for result in JoinSet::from_iter(deletes).join_all().await {
@@ -256,4 +257,13 @@ impl Bucket {
         }
         Ok(())
     }
+}
+
+/// How many of these keys to delete concurrently.
+fn deletes_at_once(items: &[KeyVersions]) -> usize {
+    let sizes = items.iter().flat_map(|item| &item.versions).map(|version| version.value.size());
+    // A larger value is not in its record.
+    let largest = sizes.filter(|size| *size <= INLINE_VALUE_BYTES as u64).max().unwrap_or(0);
+    let by_bytes = limits::DELETED_BYTES_AT_ONCE / largest.max(1);
+    limits::DELETES_AT_ONCE.min(by_bytes as usize)
 }

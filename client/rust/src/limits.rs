@@ -122,6 +122,9 @@ pub const BUCKET_SPREAD_PATIENCE: Duration = Duration::from_secs(1);
 /// Concurrent deletes while a bucket is emptied.
 pub const DELETES_AT_ONCE: usize = 64;
 
+/// The bytes of their values. A delete can make the owners exchange the old record, and their queues are limited.
+pub const DELETED_BYTES_AT_ONCE: u64 = 8 << 20;
+
 /// Transmission time allowed for a piece on top of its deadline: enough for three at a time at 2 Mbit/s.
 pub const PIECE_ON_THE_WAY: Duration = Duration::from_secs(60);
 

@@ -1,8 +1,11 @@
 //! Listings return each key once, even with slow owners, and count siblings as a get would.
 
 use bytes::Bytes;
+use kvorum_node::limits::LIST_GET_BYTES;
+use kvorum_node::peer_message::PeerMessage;
 use kvorum_protocol::Replaces;
-use kvorum_protocol::message::{List, ListDone, Request, RequestOptions, Response};
+use kvorum_protocol::limits::INLINE_VALUE_BYTES;
+use kvorum_protocol::message::{List, ListDone, ListVersions, Request, RequestOptions, Response};
 
 use crate::cluster::{Cluster, bucket, key};
 
@@ -69,4 +72,25 @@ fn a_sibling_that_has_expired_is_no_conflict() {
         assert_eq!(listed, [("k".to_owned(), if conflicts.is_empty() { 1 } else { 2 })]);
         cluster.pass_ms(1_000);
     }
+}
+
+#[test]
+fn a_listing_limits_its_gets_by_the_bytes_that_they_may_have_to_send() {
+    let mut cluster = Cluster::new(3);
+    let value = "v".repeat(INLINE_VALUE_BYTES);
+    let at_once = LIST_GET_BYTES as usize / value.len();
+    for number in 0..at_once + 2 {
+        cluster.put(0, &key(&format!("k{number:02}")), &value, Replaces::Latest);
+    }
+    let list = List { quorum: true, ..page(&mut cluster) };
+    let request = cluster.ask(0, Request::ListVersions(ListVersions { list, history: false }));
+    let is_fetch = |message: &PeerMessage| matches!(message, PeerMessage::Fetch { .. });
+    while !cluster.in_flight.iter().any(|it| is_fetch(&it.message)) {
+        cluster.deliver(0);
+    }
+    // Each get asks both other owners.
+    assert_eq!(cluster.in_flight.iter().filter(|it| is_fetch(&it.message)).count(), 2 * at_once);
+    cluster.settle();
+    let Some(Response::VersionPage(page)) = cluster.reply(request) else { panic!("a page") };
+    assert_eq!(page.items.len(), at_once + 2);
 }

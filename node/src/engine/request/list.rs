@@ -128,6 +128,8 @@ pub(crate) struct List {
     disputed: Option<(Page, usize)>,
     /// The number of the page's keys that have been considered for a get.
     checked: usize,
+    /// The [`LiveKey::inline_bytes`] of the pending gets.
+    get_bytes: u64,
 }
 
 impl List {
@@ -151,6 +153,7 @@ impl List {
             asked: 0,
             disputed,
             checked: 0,
+            get_bytes: 0,
         }
     }
 
@@ -373,6 +376,7 @@ impl List {
         let disputes_all = self.listing.detail != Detail::Sizes
             || self.listing.is_quorum && self.listing.rule == MergeRule::Consensus;
         while gets < turn.shrink.size(limits::LIST_GETS)
+            && self.get_bytes < limits::LIST_GET_BYTES
             && let Some(found) = page.entries.get(self.checked)
         {
             let index = self.checked;
@@ -399,6 +403,7 @@ impl List {
                 };
                 turn.begin(SubRequest { index, request, deadline_ns: self.deadline_ns });
                 gets += 1;
+                self.get_bytes += found.inline_bytes();
             }
         }
         if gets > 0 {
@@ -516,6 +521,7 @@ impl Machine for List {
     fn on_response(&mut self, turn: &mut Turn<'_>, index: usize, response: Response) -> Progress {
         let Some((mut page, gets)) = self.disputed.take() else { return Progress::Waiting };
         let found = &mut page.entries[index];
+        self.get_bytes -= found.inline_bytes();
         if found.correct(response).is_err() || self.listing.may_have_missed(found) {
             self.uncovered.insert(self.listing.partition_of(turn, &found.entry.key));
         }

@@ -82,6 +82,19 @@ impl Own {
         }
     }
 
+    /// How long to wait for digests, in milliseconds.
+    fn patience_ms(&self) -> u64 {
+        let bytes = match self {
+            Own::Absent => 0,
+            Own::Whole(set) => set.encoded().len(),
+            Own::Head(head) => head.set.encoded().len() + head.left_out.1 as usize,
+        };
+        match bytes > kvorum_store::limits::BULK_RECORD_BYTES {
+            true => limits::LONG_DIGEST_PATIENCE_MS,
+            false => limits::DIGEST_PATIENCE_MS,
+        }
+    }
+
     fn equals(&self, outcome: &FetchOutcome) -> bool {
         match (self, outcome) {
             (Own::Absent, FetchOutcome::Absent) => true,
@@ -490,7 +503,7 @@ impl Paxos {
             let key = self.place.key.clone();
             turn.send(*node, PeerMessage::Fetch { key, digest_only: true, deadline_ms });
         }
-        let patience_ms = limits::DIGEST_PATIENCE_MS.min(u64::from(deadline_ms) / 4);
+        let patience_ms = own.patience_ms().min(u64::from(deadline_ms) / 4);
         turn.wake_at(turn.now.after_ms(patience_ms));
         self.phase = Phase::Comparing { own, asked };
         None

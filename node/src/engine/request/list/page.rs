@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use kvorum_protocol::limits::INLINE_VALUE_BYTES;
 use kvorum_protocol::message::{
     DigestPage, GetValue, KeyDigest, KeyVersion, KeyVersions, ListDone, ListItem, MergeRule,
     OpenUpload, RequestError, Response, Uploads, VersionPage,
@@ -28,6 +29,13 @@ impl LiveKey {
     pub(super) fn detail_bytes(&self) -> usize {
         let abouts = self.versions.iter().map(|it| &it.value.about);
         abouts.map(|it| 64 + it.bytes() + 6 * it.tags().len()).sum()
+    }
+
+    /// An estimate of the bytes of values in its record. Larger values are erasure-coded, and leave only their manifests there.
+    pub(super) fn inline_bytes(&self) -> u64 {
+        let PeerEntry { siblings, value_bytes, .. } = self.entry;
+        let may_be_inline = value_bytes <= u64::from(siblings) * INLINE_VALUE_BYTES as u64;
+        if may_be_inline { value_bytes } else { 0 }
     }
 
     /// Updates the entry from a get's response.
