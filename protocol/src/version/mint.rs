@@ -353,7 +353,9 @@ impl VersionSet {
         let superseded = superseded_ids(&replaced, &undone, knows_all);
         let of_versions = replaced.iter().map(|(_, version)| &version.retried);
         let of_deletions = undone.iter().map(|(_, deletion)| &deletion.retried);
-        let retried = RetriedIds::inherited(of_versions.chain(of_deletions));
+        let of_duplicates = RetriedIds::of_duplicates(&set, &superseded, operation);
+        let retried =
+            RetriedIds::inherited(of_versions.chain(of_deletions).chain([&of_duplicates]));
         match content {
             Content::Value { bytes, large, expires_at_ms, about } => {
                 let version = Version {

@@ -1,18 +1,19 @@
 //! The retried operations that a write remembers, so that a duplicate stays hidden however late it arrives.
 //!
 //! A node can store an attempt of a write and then be cut off, while another attempt succeeds elsewhere. The duplicate has its own dot,
-//! which no later write covers. Readers recognise it only by its operation id, and [`SupersededIds`](super::SupersededIds) forgets that
+//! which no later write covers. Readers recognise it only by its operation id, and [`SupersededIds`] forgets that
 //! id after a few writes. Only a retried operation can have a duplicate, and retries are rare. So their ids are kept in a second list,
 //! which only other retries can fill.
 //!
 //! That needs the attempt that succeeds to be a retry. So a retry is not stored by a node that hears too few others to succeed
-//! (`node/src/engine/request/retry_lookup.rs`).
+//! (`node/src/engine/request/retry_lookup.rs`). But a hedged write's first attempt can succeed while its hedge is stored too. So a write
+//! also lists the duplicates that it finds in its coordinator's record.
 
 use bytes::Bytes;
 
 use super::clock::{Clock, OperationId};
 use super::mint::Minted;
-use super::set::VersionSet;
+use super::set::{SupersededIds, VersionSet};
 use crate::codec::{DecodeError, Invalid, Reader, Wire, Writer};
 use crate::limits;
 
@@ -45,6 +46,16 @@ impl RetriedIds {
         }
         newest.truncate(limits::RETRIED_IDS);
         RetriedIds::of(newest.into_iter().rev())
+    }
+
+    /// The superseded operations of which `kept` still has a version. `own` is the operation of the write that supersedes them.
+    pub(super) fn of_duplicates(
+        kept: &VersionSet,
+        superseded: &SupersededIds,
+        own: OperationId,
+    ) -> RetriedIds {
+        let operations = kept.written().map(|(_, version)| version.operation);
+        RetriedIds::of(operations.filter(|id| *id != own && superseded.contains(*id)))
     }
 
     fn of(ids: impl Iterator<Item = OperationId>) -> RetriedIds {

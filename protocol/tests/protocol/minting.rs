@@ -148,6 +148,27 @@ fn only_other_retries_make_a_key_forget_a_retried_operation() {
 }
 
 #[test]
+fn a_hedge_whose_first_attempt_has_succeeded_stays_hidden() {
+    let mut hedge = put(&VersionSet::empty(), B, Replaces::Latest, 1);
+    hedge.note_retry();
+    for writes_before_hedge in 0..SUPERSEDED_IDS - 1 {
+        // Each write has the context of the one before, which never covers the hedge.
+        let mut own = put(&VersionSet::empty(), A, Replaces::Latest, 1).set;
+        let mut stored = own.clone();
+        for number in 0..30 {
+            if number == writes_before_hedge {
+                stored = stored.merge(&hedge.set);
+            }
+            let read = || Replaces::Context { context: own.clock().clone() };
+            stored = put(&stored, A, read(), 100 + number).set;
+            own = put(&own, A, read(), 100 + number).set;
+            let shown = Vec::from_iter(stored.values().map(|(_, version)| version.operation));
+            assert_eq!(shown, [operation(100 + number)], "{writes_before_hedge} writes before");
+        }
+    }
+}
+
+#[test]
 fn the_order_of_the_retries_decides_and_not_that_of_the_first_attempts() {
     let retried = |mut minted: Minted| {
         minted.note_retry();
