@@ -103,6 +103,7 @@ pub fn expand(seed: u64) -> Plan {
         placements: false,
         loses_notices: false,
         unverified_reads: false,
+        metadata_reads: false,
         format: PLAN_FORMAT,
         seed,
         planted: None,
@@ -162,6 +163,7 @@ fn with_background_work(mut plan: Plan) -> Plan {
     // Earlier releases have neither.
     plan.unverified_reads = plan.placements;
     upkeep::add(&mut plan);
+    upkeep::add_metadata_reads(&mut plan);
     Plan { catalog: catalog::plan(seed), ..plan }
 }
 

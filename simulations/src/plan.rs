@@ -61,6 +61,9 @@ pub struct Plan {
     /// With large values: whether a client that reads whole pieces through a node verifies them in place of their holders.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub unverified_reads: bool,
+    /// Whether most gets ask only for metadata. Most values are then too long to be read for it, whatever size their operation names.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub metadata_reads: bool,
     /// The size of the cluster.
     pub topology: Topology,
     /// The number of spares: the last nodes, which start outside the layout. They serve clients, but store nothing until they join.

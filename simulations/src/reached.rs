@@ -85,6 +85,8 @@ rare_states! {
     DigestAgreed: 5,
     /// A digest differed, and its owner was asked for the record.
     DigestDiffered: 5,
+    /// A get of metadata read a record from disk without its longest value.
+    HeadRead: 40,
     /// Read repair changed a replica.
     ReadRepair: 5,
     /// A message was delivered twice.

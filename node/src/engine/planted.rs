@@ -518,6 +518,8 @@ planted_bugs! {
     NoSlowPass = "447-no-slow-pass",
     /// Bug 448: a running node does not notice that one of its files was removed.
     RemovedFileUnnoticed = "448-removed-file-unnoticed",
+    /// Bug 450: a get of metadata replies with its own record's head, although another owner's digest differs.
+    HeadIgnoresDigests = "450-head-ignores-digests",
 }
 
 impl Planted {

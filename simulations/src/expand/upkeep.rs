@@ -10,6 +10,9 @@ use crate::streams::{Purpose, Stream};
 /// The seeds below this one are left alone. Tests name many of them for what they find.
 const FIRST_SEED: u64 = 1_000;
 
+/// The same for gets of metadata.
+const FIRST_METADATA_SEED: u64 = 1_700;
+
 pub(super) fn add(plan: &mut Plan) {
     if plan.seed < FIRST_SEED || plan.seed % 4 != 2 || plan.large.is_some() {
         return;
@@ -37,6 +40,19 @@ pub(super) fn add(plan: &mut Plan) {
         plan.events.push(PlanEvent { at_us: own.below(plan.heal_at_us), action });
     }
     plan.events.sort_by_key(|event| event.at_us);
+}
+
+/// In one of eight plans whose records can have a head, most gets ask only for metadata. Some of these plans become an episode.
+pub(super) fn add_metadata_reads(plan: &mut Plan) {
+    let has_heads = matches!(plan.rule, Rule::Siblings | Rule::Consensus) && plan.large.is_none();
+    let mut own = Stream::new(plan.seed, Purpose::Topology, 401);
+    if plan.seed < FIRST_METADATA_SEED || !has_heads || own.below(8) > 0 {
+        return;
+    }
+    if plan.rule == Rule::Siblings && own.below(4) == 0 {
+        episodes::read_metadata_on_stale_owners(own, plan);
+    }
+    plan.metadata_reads = true;
 }
 
 fn repair(own: &mut Stream, plan: &Plan) -> Action {

@@ -66,6 +66,7 @@ impl Plan {
             placements: true,
             loses_notices: false,
             unverified_reads: true,
+            metadata_reads: false,
             format: PLAN_FORMAT,
             seed,
             planted: None,

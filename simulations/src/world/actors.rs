@@ -4,6 +4,7 @@ pub(super) mod clients;
 pub(super) mod conditions;
 pub(super) mod fault_budget;
 pub(super) mod faults;
+pub(super) mod metadata_reads;
 pub(super) mod operators;
 pub(super) mod repairs;
 pub(super) mod rewrites;

@@ -245,6 +245,7 @@ const SEEDS: &[(&str, u64)] = &[
     ("447-no-slow-pass", 1430),
     ("448-removed-file-unnoticed", 409),
     ("449-outdated-listing-restored", 409),
+    ("450-head-ignores-digests", 1893),
 ];
 
 /// Bugs that random seeds hardly ever expose. Saved plans cover 91, 154 and 171. Bug 112 needs a single-member cluster and a
@@ -328,7 +329,7 @@ fn next_find(bug: &str, start_seed: u64, seeds: u64) -> Option<(u64, bool)> {
 fn each_planted_bug_is_found_and_shrunk() {
     let bugs = planted_bugs();
     // Raise this count when you plant a bug, so that none can vanish unnoticed.
-    assert!(bugs.len() >= 267, "planted bugs are missing: {bugs:?}");
+    assert!(bugs.len() >= 268, "planted bugs are missing: {bugs:?}");
     for name in SEEDS.iter().map(|(name, _)| name).chain(BY_HAND) {
         assert!(bugs.contains(name), "{name} is not a planted bug");
     }

@@ -14,6 +14,7 @@ pub(crate) fn quiet(keys: u16, clients: u16) -> Plan {
         placements: false,
         loses_notices: false,
         unverified_reads: false,
+        metadata_reads: false,
         format: PLAN_FORMAT,
         seed: 7,
         planted: None,

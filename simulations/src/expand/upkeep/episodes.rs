@@ -20,14 +20,9 @@ const CHECKPOINT_MS: u64 = 900;
 /// The number of steps of a random episode.
 const STEPS: u32 = 20;
 
-/// Replaces a plan by an episode. It has three members and one spare, unless its script changes that.
-pub(super) fn replace_plan(mut own: Stream, plan: &mut Plan) {
-    calm(plan);
-    (plan.topology.nodes, plan.spares, plan.disk.commit_us) = (4, 1, 2_000);
-    (plan.events, plan.watcher) = (Vec::new(), None);
-    let mut members = [0, 1, 2];
-    members.rotate_left(own.below(3) as usize);
-    let mut script = Episode { own, plan, members, at_us: 0, next_id: 1 };
+/// Replaces a plan by a random episode.
+pub(super) fn replace_plan(own: Stream, plan: &mut Plan) {
+    let mut script = Episode::begin(own, plan);
     match script.own.below(15) {
         0 => script.votes_with_a_corrupt_record(),
         1 => script.votes_without_a_listed_store(),
@@ -42,7 +37,25 @@ pub(super) fn replace_plan(mut own: Stream, plan: &mut Plan) {
         14 => script.times_out_on_a_slow_read(),
         _ => script.takes_random_steps(),
     }
-    script.plan.heal_at_us = script.at_us + 1_000_000;
+    script.end();
+}
+
+/// Replaces a plan by an episode in which each owner in turn misses a put, and then coordinates gets of that key.
+pub(super) fn read_metadata_on_stale_owners(own: Stream, plan: &mut Plan) {
+    let mut script = Episode::begin(own, plan);
+    let members = script.members;
+    for (place, stale) in members.into_iter().enumerate() {
+        let writer = members[(place + 1) % members.len()];
+        script.after(100, put(writer, 0));
+        // Meanwhile the record is indexed, and leaves the store's memory.
+        script.after(CHECKPOINT_MS, isolate(stale, 50));
+        script.after(10, put(writer, 0));
+        script.at_us += 35_000;
+        for _ in 0..4 {
+            script.after(5, get(stale, 0));
+        }
+    }
+    script.end();
 }
 
 struct Episode<'a> {
@@ -112,6 +125,20 @@ const fn isolate(node: u16, for_ms: u64) -> Action {
 }
 
 impl Episode<'_> {
+    /// An episode has three members and one spare, unless its script changes that.
+    fn begin(mut own: Stream, plan: &mut Plan) -> Episode<'_> {
+        calm(plan);
+        (plan.topology.nodes, plan.spares, plan.disk.commit_us) = (4, 1, 2_000);
+        (plan.events, plan.watcher) = (Vec::new(), None);
+        let mut members = [0, 1, 2];
+        members.rotate_left(own.below(3) as usize);
+        Episode { own, plan, members, at_us: 0, next_id: 1 }
+    }
+
+    fn end(self) {
+        self.plan.heal_at_us = self.at_us + 1_000_000;
+    }
+
     /// `ms` with up to 10% jitter, in microseconds.
     fn about(&mut self, ms: u64) -> u64 {
         self.own.between(900 * ms, 1_100 * ms)

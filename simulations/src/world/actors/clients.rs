@@ -366,13 +366,14 @@ impl World {
         };
         let bucket = self.bucket.clone();
         let key = |number: &u16| self.keys[usize::from(*number)].clone();
-        let value = |id: WriteId, size: u32| Bytes::from(value_of(id, size));
+        let value = |id: WriteId, size: u32| Bytes::from(value_of(id, self.value_length(id, size)));
         if let Some((number, change)) = self.change_of(operation) {
             return Request::Update(Update::new(bucket, key(&number), change, options));
         }
         match &operation.kind {
             OperationKind::Get { key: number } | OperationKind::Read { key: number, .. } => {
-                Request::Get(Get::new(bucket, key(number), options))
+                let about_only = self.asks_only_for_metadata(operation.id);
+                Request::Get(Get { about_only, ..Get::new(bucket, key(number), options) })
             }
             OperationKind::Put { key: number, size, .. }
             | OperationKind::Upload { key: number, size, .. } => Request::Put(Put {

@@ -38,6 +38,7 @@ use crate::plan::{OperationKind, Rule};
 use crate::reached::Rare;
 use crate::violation::{Property, Violation};
 use crate::world::actors::clients::Held;
+use crate::world::actors::metadata_reads::restore_values;
 use crate::world::actors::operators::OPERATORS;
 use crate::world::actors::repairs::REPAIRERS;
 use crate::world::actors::transfers::TRANSFERS;
@@ -76,7 +77,7 @@ impl World {
         number: u16,
         client: ClientId,
         request_id: u64,
-        response: Response,
+        mut response: Response,
     ) {
         self.digest_wire(&response);
         self.trace.hash.word(client.0 << 32 | request_id);
@@ -95,6 +96,7 @@ impl World {
         if client == OPERATORS {
             return self.answer_operator(number, request_id, response);
         }
+        restore_values(&mut response);
         let attempt = Attempt { slot: (request_id >> 8) as u32, number: request_id as u8 };
         let id = self.running[attempt.slot as usize].operation.id;
         let is_consensus = self.plan.rule == Rule::Consensus;
@@ -443,7 +445,9 @@ impl World {
 
     /// Identifies the coordinator's machine for a key by the token of the first store read that the arriving request causes.
     pub(crate) fn note_machine(&mut self, request: &StoreRequest) {
-        let (Some(slot), StoreRequest::Read { token, key }) = (self.arriving, request) else {
+        let Some(slot) = self.arriving else { return };
+        let (StoreRequest::Read { token, key } | StoreRequest::ReadHead { token, key }) = request
+        else {
             return;
         };
         if let (Some(arrival), Ok(key)) =

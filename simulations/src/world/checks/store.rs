@@ -144,6 +144,7 @@ impl World {
         self.digest_event(number, event);
         self.check_acceptor(number, event);
         match event {
+            StoreEvent::Head { .. } => self.reached.mark(Rare::HeadRead),
             StoreEvent::Applied { token, set, minted, changed } => {
                 self.note_applied(number, *token, set, (minted.as_ref(), *changed));
             }

@@ -9,6 +9,7 @@ use kvorum_store::StoreRequest;
 
 use super::{Get, Own, Phase, ReadMode};
 use crate::engine::kernel::machine::Turn;
+use crate::engine::planted::Planted;
 use crate::engine::request::resolve;
 
 impl Get {
@@ -65,12 +66,14 @@ impl Get {
             resolve::finds(&head.set, self.read.rule, self.read.look.expired_by_ms(turn));
         // Only a digest waits for the local record. Any other reply is counted at once.
         let has_only_digests = matches!(self.own, Own::Awaited) && self.owners.got() == 0;
+        let has_equal_digests = self.early_digests.iter().all(|early| early.digest == head.digest)
+            || Planted::HeadIgnoresDigests.is_armed(turn.planted);
         has_value
             && has_only_digests
             && self.phase == Phase::Reading
             && self.fallbacks.is_none()
             && self.unproven.is_empty()
-            && self.early_digests.iter().all(|early| early.digest == head.digest)
+            && has_equal_digests
             && !turn.may_have_forgotten_deletion(&self.read.place.key.bucket)
     }
 }
