@@ -1,6 +1,5 @@
 //! The index in memory: its entries, and their keys in the second order.
 
-use super::LOOKUPS_AT_ONCE;
 use super::merge::in_second_order;
 use super::ordered_keys::{OrderedKeys, listed};
 use super::pages::Pages;
@@ -20,17 +19,13 @@ impl Memory {
 
     /// Gives keys their new values. An empty value removes its key. An overwrite leaves the second order alone.
     pub(super) fn apply(&mut self, changes: &[(&[u8], &[u8])]) {
-        for group in changes.chunks(LOOKUPS_AT_ONCE) {
-            // This only loads their pages into the CPU cache, so that the cache misses overlap.
-            self.pages.get_all(&Vec::from_iter(group.iter().map(|(key, _)| key)));
-            for (key, value) in group {
-                let after = listed(key, value);
-                self.pages.set(key, value, |old| {
-                    if listed(key, old) != after {
-                        self.ordered.set(key, after);
-                    }
-                });
-            }
+        for (key, value) in changes {
+            let after = listed(key, value);
+            self.pages.set(key, value, |old| {
+                if listed(key, old) != after {
+                    self.ordered.set(key, after);
+                }
+            });
         }
     }
 

@@ -138,18 +138,17 @@ impl Pages {
     }
 
     /// The values of a few keys. Each step is done for all of them before the next, so that their cache misses overlap.
-    pub(super) fn get_all(&self, keys: &[impl AsRef<[u8]>]) -> Vec<Option<&[u8]>> {
-        let keys = || keys.iter().map(AsRef::as_ref);
-        let groups: Vec<_> = keys().map(|key| &self.groups[self.group_of(key)]).collect();
+    pub(super) fn get_all(&self, keys: &[Vec<u8>]) -> Vec<Option<&[u8]>> {
+        let groups: Vec<_> = keys.iter().map(|key| &self.groups[self.group_of(key)]).collect();
         for group in groups {
             // Load up to eight evenly spaced entries into the CPU cache: roughly those that a binary search compares first.
             for entry in group.iter().step_by(group.len().div_ceil(8)) {
                 black_box(entry.bound.len() + entry.page.len());
             }
         }
-        let pages: Vec<_> = keys().map(|key| self.page_of(key)).collect();
+        let pages: Vec<_> = keys.iter().map(|key| self.page_of(key)).collect();
         pages.iter().for_each(|page| page.prefetch());
-        let values: Vec<_> = pages.iter().zip(keys()).map(|(page, key)| page.get(key)).collect();
+        let values: Vec<_> = pages.iter().zip(keys).map(|(page, key)| page.get(key)).collect();
         for value in values.iter().flatten() {
             black_box((value.first().copied(), value.last().copied()));
         }
