@@ -138,7 +138,7 @@ impl<F: Files> FragmentDirectory<F> {
 
     /// The number of subdirectories that have not been listed since their saved listing was restored.
     pub fn restored_subdirectories(&self) -> usize {
-        self.all_subdirectories().values().filter(|place| place.restored_names() > 0).count()
+        self.subdirectories_where(|place| place.restored_names() > 0).len()
     }
 
     /// Creates no fragments while the top directory lacks this file. Without it, the directory may be the mount point of an absent disk.
@@ -177,10 +177,15 @@ impl<F: Files> FragmentDirectory<F> {
     pub fn probe(&self, options: FragmentOptions) -> Result<(), FragmentError> {
         self.check_presence()?;
         self.top.change_others(|files| super::probe_fragments(files, options))?;
-        for subdirectory in self.all_subdirectories().values() {
-            subdirectory.probe_after_failure()?;
+        for subdirectory in self.subdirectories_where(Place::has_failed) {
+            subdirectory.probe()?;
         }
         Ok(())
+    }
+
+    fn subdirectories_where(&self, condition: fn(&Place<F>) -> bool) -> Vec<Arc<Place<F>>> {
+        let subdirectories = self.subdirectories.read().unwrap_or_else(PoisonError::into_inner);
+        subdirectories.values().filter(|place| condition(place)).cloned().collect()
     }
 
     fn all_subdirectories(&self) -> BTreeMap<String, Arc<Place<F>>> {

@@ -31,8 +31,11 @@ impl NameSum {
 
 fn term_of(name: &FragmentName) -> u64 {
     let FragmentName { key, upload, part, index } = *name;
-    let words = [(key.0 >> 64) as u64, key.0 as u64, upload.0, part.0, index.into()];
-    words.into_iter().fold(1, |term, word| mix(term ^ word))
+    let mut term = 1;
+    for word in [(key.0 >> 64) as u64, key.0 as u64, upload.0, part.0, index.into()] {
+        term = mix(term ^ word);
+    }
+    term
 }
 
 /// An unsealed fragment has another term than its sealed file. Other files have none.
@@ -171,11 +174,12 @@ impl<F: Files> Place<F> {
         }
     }
 
-    /// If a change has failed here, tests whether a file can be created and removed again.
-    pub(super) fn probe_after_failure(&self) -> Result<(), FileError> {
-        if !self.has_failed.load(Ordering::Relaxed) {
-            return Ok(());
-        }
+    pub(super) fn has_failed(&self) -> bool {
+        self.has_failed.load(Ordering::Relaxed)
+    }
+
+    /// Tests whether a file can be created and removed again.
+    pub(super) fn probe(&self) -> Result<(), FileError> {
         let probe = |files: &F| {
             remove_probe(files)?;
             files.create(PROBE)?;

@@ -91,9 +91,8 @@ impl FragmentsPath {
     /// Refuses a directory into which the former one was moved as a whole, instead of its contents.
     fn check_not_nested(&self) -> Result<(), RunError> {
         let is_nested = |entry: &DirEntry| {
-            let is_own = entry.file_name().to_str().is_some_and(is_subdirectory);
             let is_directory = entry.file_type().is_ok_and(|kind| kind.is_dir());
-            is_directory && !is_own && has_fragments(&entry.path())
+            is_directory && !is_own_subdirectory(entry) && has_fragments(&entry.path())
         };
         match entries(&self.path).find(is_nested) {
             Some(nested) => {
@@ -141,11 +140,12 @@ impl FragmentsPath {
 
     /// The error for a directory that the store has failed to open. It names a subdirectory that cannot be read, if there is one.
     pub(crate) fn cannot_open(&self, error: FileError) -> RunError {
-        let subdirectories =
-            entries(&self.path).filter(|it| it.file_name().to_str().is_some_and(is_subdirectory));
-        let unreadable = subdirectories.map(|it| it.path()).find(|it| fs::read_dir(it).is_err());
-        let path = unreadable.unwrap_or_else(|| self.path.clone());
-        RunError::FragmentsUnopenable { path, error }
+        for entry in entries(&self.path).filter(is_own_subdirectory) {
+            if fs::read_dir(entry.path()).is_err() {
+                return RunError::FragmentsUnopenable { path: entry.path(), error };
+            }
+        }
+        RunError::FragmentsUnopenable { path: self.path.clone(), error }
     }
 
     /// The file whose absence shows that the directory's disk was unmounted or replaced.
@@ -173,6 +173,11 @@ fn log_line(store_id: u128) -> String {
 
 fn entries(directory: &Path) -> impl Iterator<Item = DirEntry> + use<> {
     fs::read_dir(directory).into_iter().flatten().flatten()
+}
+
+/// Whether an entry is named like one of the store's subdirectories.
+fn is_own_subdirectory(entry: &DirEntry) -> bool {
+    entry.file_name().to_str().is_some_and(is_subdirectory)
 }
 
 /// Whether a directory or one of its direct subdirectories has a fragment. Other files, such as a note in a mount point, do not count.
