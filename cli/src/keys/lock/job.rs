@@ -240,7 +240,7 @@ impl Job {
     }
 
     async fn attached(&self) -> Vec<Pid> {
-        self.all().await.into_iter().filter(|it| self.is_attached(*it)).collect()
+        processes::chosen_descendants(&self.probe_id(), |it| self.is_attached(it)).await
     }
 
     /// Leaves out the guard of a nested `kv lock`, with its command. That guard's caller passes a signal on, so it would arrive twice.

@@ -16,6 +16,9 @@ use crate::terminal::failure::{Failure, Outcome};
 /// How long killed processes may take to end. One that waits for a disk or a network file system can take longer.
 const KILL_PATIENCE: Duration = Duration::from_secs(2);
 
+/// How long a job may keep replacing the processes that are killed.
+const SUCCESSOR_PATIENCE: Duration = Duration::from_secs(60);
+
 /// How many successors of a process are killed before the next scan.
 const QUICK_KILLS: usize = 100;
 
@@ -103,6 +106,23 @@ pub(super) async fn descendants(except: &BTreeSet<i32>) -> Vec<Pid> {
     running_ids(&tree(scan().await, except))
 }
 
+/// Like [`descendants`], for the chosen ones. It returns none only if none is left, for the reason that [`kill_all`] gives.
+pub(super) async fn chosen_descendants(
+    except: &BTreeSet<i32>,
+    is_chosen: impl Fn(Pid) -> bool,
+) -> Vec<Pid> {
+    let mut previous = Vec::new();
+    loop {
+        let mut found = tree(scan().await, except);
+        found.retain(|it| is_chosen(it.id));
+        let running = running_ids(&found);
+        if !running.is_empty() || found == previous {
+            return running;
+        }
+        previous = found;
+    }
+}
+
 /// The descendants that are found without a scan. Some kernels list none.
 pub(super) fn listed_descendants() -> Vec<Pid> {
     running_ids(&tree(Vec::new(), &BTreeSet::new()))
@@ -178,19 +198,23 @@ pub(super) fn signal(processes: &[Pid], signal: Signal) {
 /// A scan misses the child of a process that forks and ends meanwhile. That process then shows as a new zombie, because no orphan is
 /// collected during this call. So all have ended only once two scans are equal.
 pub(super) async fn kill_all(except: &BTreeSet<i32>, is_chosen: impl Fn(Pid) -> bool) -> Vec<Pid> {
-    let end = Instant::now() + KILL_PATIENCE;
-    let mut previous = None;
+    let began = Instant::now();
+    let mut previous: Option<Vec<Process>> = None;
     loop {
         let mut found = tree(scan().await, except);
         found.retain(|it| is_chosen(it.id));
         let running = running_ids(&found);
         signal(&running, Signal::KILL);
-        kill_newest_child(|id| !except.contains(&id.as_raw_pid()) && is_chosen(id));
+        kill_newest_child(|id| !except.contains(&id.as_raw_pid()) && is_chosen(id)).await;
         if running.is_empty() && previous.as_ref() == Some(&found) {
             return running;
         }
         if !running.is_empty() {
-            if previous.is_some() && Instant::now() >= end {
+            // On a busy machine, two scans can take longer than the patience. A process that is new has not survived a kill.
+            let killed_before = previous.as_deref().map(running_ids).unwrap_or_default();
+            let has_survivor = running.iter().any(|process| killed_before.contains(process));
+            let patience = if has_survivor { KILL_PATIENCE } else { SUCCESSOR_PATIENCE };
+            if previous.is_some() && began.elapsed() >= patience {
                 return running;
             }
             sleep(Duration::from_millis(1)).await;
@@ -201,15 +225,19 @@ pub(super) async fn kill_all(except: &BTreeSet<i32>, is_chosen: impl Fn(Pid) -> 
 
 /// A process that starts its successor and ends can be gone before a scan is over. That successor is then this process's newest child,
 /// which is found much sooner.
-fn kill_newest_child(is_chosen: impl Fn(Pid) -> bool) {
-    let mut killed = None;
+async fn kill_newest_child(is_chosen: impl Fn(Pid) -> bool) {
+    let mut ended = None;
     for _ in 0..QUICK_KILLS {
         let newest = listed_children(getpid()).into_iter().rfind(|id| is_chosen(*id));
-        if newest == killed {
+        let Some(newest) = newest.filter(|id| ended != Some(*id)) else { return };
+        if kill_process(newest, Signal::KILL).is_err() {
             return;
         }
-        signal(newest.as_slice(), Signal::KILL);
-        killed = newest;
+        // Its successor is adopted only when it has ended.
+        match peek(WaitId::Pid(newest)) {
+            Ok(None) => sleep(Duration::from_millis(1)).await,
+            _ => ended = Some(newest),
+        }
     }
 }
 
