@@ -4,6 +4,7 @@ import contextlib
 import http.client
 import json
 import os
+import signal
 import subprocess
 import tempfile
 import time
@@ -20,6 +21,7 @@ from botocore.awsrequest import AWSRequest
 from botocore.credentials import Credentials
 
 MIB = 1 << 20
+STOP_S = 180
 EVERYTHING = "*:read,write,admin"
 for name in [name for name in os.environ if name.startswith(("AWS_", "KVORUM_")) or name.lower().endswith("_proxy")]:
     del os.environ[name]
@@ -79,6 +81,19 @@ def peak_mib(pid):
     return int(Path(f"/proc/{pid}/status").read_text().split("VmHWM:")[1].split()[0]) / 1024
 
 
+def stop(process):
+    """Ends a process, also one that a failed test has left suspended. Fails if it ignores SIGTERM."""
+    process.terminate()
+    process.send_signal(signal.SIGCONT)
+    for pipe in filter(None, [process.stdin, process.stdout]):
+        with contextlib.suppress(BrokenPipeError):
+            pipe.close()
+    try:
+        process.wait(STOP_S)
+    finally:
+        process.kill()
+
+
 class Site(contextlib.ExitStack):
     """The processes and their directory. Use it in a ``with`` statement."""
 
@@ -105,8 +120,7 @@ class Site(contextlib.ExitStack):
             stdout=stdout or self.log,
             stderr=self.log,
         )
-        self.enter_context(process)
-        self.callback(process.terminate)
+        self.callback(stop, process)
         return process
 
     def start(self, *words):
@@ -133,7 +147,8 @@ class Site(contextlib.ExitStack):
             "--plaintext-loopback",
         ]
         node = subprocess.Popen(words, env=os.environ | variables, stdin=subprocess.PIPE, stderr=self.log, text=True)
-        return self.enter_context(node)
+        self.callback(stop, node)
+        return node
 
     def impair_only_node(self, sync_ms=0, clock_s=0, is_full=False):
         """Restarts the node of a cluster of one, with slow syncs, a fast clock or a full disk. Returns its process."""
