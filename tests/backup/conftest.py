@@ -1,9 +1,15 @@
 """Temporary clusters."""
 
 import contextlib
+import os
 
 import pytest
 from support import Cluster
+
+# In an orphaned process group, the end of a command of `kv lock` makes the kernel send SIGHUP and SIGCONT to all members if one is
+# suspended. That would resume the process that another worker's test has suspended. A worker's own group is never orphaned.
+if "PYTEST_XDIST_WORKER" in os.environ:
+    os.setpgid(0, 0)
 
 
 @pytest.fixture
