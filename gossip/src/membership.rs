@@ -357,7 +357,10 @@ impl Membership {
     fn drain(&mut self) {
         let mut reborn = false;
         while let Some((to, datagram)) = self.runtime.to_send() {
-            self.outputs.push_back(MembershipOutput::Send { to: to.node, datagram });
+            // A peer may ask this node to probe its own earlier incarnation, which foca takes for another member.
+            if to.node != self.foca.identity().node {
+                self.outputs.push_back(MembershipOutput::Send { to: to.node, datagram });
+            }
         }
         while let Some((after, timer)) = self.runtime.to_schedule() {
             let mut after_ns = u64::try_from(after.as_nanos()).unwrap_or(u64::MAX);

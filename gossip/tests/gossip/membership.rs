@@ -9,6 +9,7 @@ use kvorum_gossip::membership::DatagramError;
 use kvorum_gossip::{
     FactKey, FactSet, Facts, FactsOutput, Membership, MembershipOptions, MembershipOutput, Seed,
 };
+use kvorum_protocol::codec::{Wire, Writer};
 use kvorum_ring::NodeId;
 
 use crate::fuzz::Target;
@@ -416,6 +417,41 @@ fn a_datagram_in_the_name_of_another_node_is_refused() {
     assert!(receiver.alive().is_empty());
     for end in 0..datagram.len() {
         assert!(receiver.datagram(0, NodeId(1), &datagram[..end]).is_err(), "cut at {end}");
+    }
+}
+
+#[test]
+fn a_node_that_is_asked_to_probe_its_earlier_incarnation_sends_nothing_to_itself() {
+    const PING_REQUEST: u64 = 2;
+    let write_identity = |writer: &mut Writer<'_>, node: u128, renewal: u64| {
+        writer.array(4);
+        NodeId(node).write(writer);
+        writer.bytes(&[10, 0, 0, node as u8]);
+        address(node).port().write(writer);
+        writer.uint(renewal);
+    };
+    let mut network = Network::new(3);
+    network.run_until(10, Network::everybody_knows_everybody);
+    let (now, helper) = (network.now, network.nodes.get_mut(&NodeId(1)).unwrap());
+    for (target, renewal, expected) in [(3, 1, vec![NodeId(3)]), (1, 0, vec![])] {
+        let mut datagram = Vec::new();
+        let writer = &mut Writer::new(&mut datagram);
+        writer.array(4);
+        write_identity(writer, 2, 1);
+        writer.uint(0);
+        write_identity(writer, 1, 1);
+        writer.array(3);
+        writer.uint(PING_REQUEST);
+        writer.uint(0);
+        write_identity(writer, target, renewal);
+        assert_eq!(helper.datagram(now, NodeId(2), &datagram), Ok(()));
+        let mut receivers = Vec::new();
+        while let Some(output) = helper.poll_output() {
+            if let MembershipOutput::Send { to, .. } = output {
+                receivers.push(to);
+            }
+        }
+        assert_eq!(receivers, expected);
     }
 }
 
