@@ -5,9 +5,11 @@ use kvorum_node::limits::LIST_GET_BYTES;
 use kvorum_node::peer_message::PeerMessage;
 use kvorum_protocol::Replaces;
 use kvorum_protocol::limits::INLINE_VALUE_BYTES;
-use kvorum_protocol::message::{List, ListDone, ListVersions, Request, RequestOptions, Response};
+use kvorum_protocol::message::{
+    List, ListDone, ListVersions, Request, RequestError, RequestOptions, Response,
+};
 
-use crate::cluster::{Cluster, bucket, key};
+use crate::cluster::{Cluster, bucket, error, key};
 
 const DEADLINE_MS: u32 = 4_000;
 
@@ -55,6 +57,24 @@ fn a_page_is_whole_although_an_owner_says_nothing() {
     cluster.pass_ms(u64::from(DEADLINE_MS / 2));
     let listed = keys_and_siblings(cluster.reply(request).expect("others own the same"));
     assert_eq!(listed, names.into_iter().map(|name| (name, 1)).collect::<Vec<_>>());
+}
+
+#[test]
+fn one_of_two_owners_is_a_quorum_only_if_it_has_heard_from_the_other_since_its_start() {
+    let mut cluster = Cluster::new(2);
+    cluster.put(0, &key("k"), "v", Replaces::Latest);
+    cluster.kill(1);
+    let list = |cluster: &mut Cluster, quorum| {
+        let request = Request::List(List { quorum, ..page(cluster) });
+        cluster.call(0, request)
+    };
+    let all = [("k".to_owned(), 1)];
+    assert_eq!(keys_and_siblings(&list(&mut cluster, true)), all);
+    cluster.restart(0);
+    assert!(matches!(error(list(&mut cluster, true)), RequestError::Uncovered { .. }));
+    assert_eq!(keys_and_siblings(&list(&mut cluster, false)), all);
+    cluster.restart(1);
+    assert_eq!(keys_and_siblings(&list(&mut cluster, true)), all);
 }
 
 #[test]

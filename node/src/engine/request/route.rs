@@ -598,10 +598,16 @@ impl RequestContext<'_> {
         let ListRequest { bucket, prefix, delimiter, after, partial, quorum, .. } = list;
         let quorum = quorum || rule == MergeRule::Consensus && wanted == Wanted::Keys;
         // Any n - W + 1 owners include one of the W that have a write. A W above a majority may have been raised since that write.
-        let n = self.view.replica_sets(class, PartitionId(0)).serving.len();
+        let replicas = self.view.replica_sets(class, PartitionId(0));
+        let n = replicas.serving.len();
         let majority = n / 2 + 1;
         let w = w.map_or(majority, usize::from).clamp(1, majority);
-        let r = if quorum { n.saturating_sub(w) + 1 } else { 1 };
+        let mut r = if quorum { n.saturating_sub(w) + 1 } else { 1 };
+        // With two owners, that is one. But this node may have been declared lost while it was down, and has then missed later writes.
+        let may_be_lost = !self.peers.has_confirmed_epoch && replicas.gone.is_empty();
+        if quorum && n == 2 && may_be_lost {
+            r = n;
+        }
         Ok(Listing {
             class,
             rule,
