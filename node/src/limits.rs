@@ -21,7 +21,8 @@ pub const HEARD_FORWARDS: usize = 4_096;
 pub const MAX_HOPS: u8 = 2;
 
 /// How often the backoff of a coordinator doubles while higher ballots preempt its own. The unit is the duration of its last round.
-pub const BALLOT_BACKOFF_DOUBLINGS: u32 = 5;
+/// The backoff must exceed the rounds of all requests that compete for a key, which can be hundreds, or none of them ever wins.
+pub const BALLOT_BACKOFF_DOUBLINGS: u32 = 10;
 
 /// How long a get in a `consensus` bucket waits for the digests of a bare majority before it asks all owners, in milliseconds.
 pub const DIGEST_PATIENCE_MS: u64 = 20;
