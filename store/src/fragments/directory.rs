@@ -126,7 +126,7 @@ impl<F: Files> FragmentDirectory<F> {
         let in_top = in_top.unwrap_or_default().into_iter();
         let in_top = BTreeSet::from_iter(in_top.filter_map(|file| FragmentName::parse(&file)));
         let mut held = held.filter(move |name| !in_top.contains(name)).peekable();
-        self.all_subdirectories().into_iter().filter_map(move |(name, place)| {
+        self.subdirectories_where(|_| true).into_iter().filter_map(move |(name, place)| {
             let keys = keys_of(&name)?;
             let up_to_last = std::iter::from_fn(|| held.next_if(|it| it.key <= *keys.end()));
             let names = Vec::from_iter(up_to_last.filter(|it| keys.contains(&it.key)));
@@ -177,19 +177,19 @@ impl<F: Files> FragmentDirectory<F> {
     pub fn probe(&self, options: FragmentOptions) -> Result<(), FragmentError> {
         self.check_presence()?;
         self.top.change_others(|files| super::probe_fragments(files, options))?;
-        for subdirectory in self.subdirectories_where(Place::has_failed) {
+        for subdirectory in self.subdirectories_where(Place::has_failed).values() {
             subdirectory.probe()?;
         }
         Ok(())
     }
 
-    fn subdirectories_where(&self, condition: fn(&Place<F>) -> bool) -> Vec<Arc<Place<F>>> {
+    fn subdirectories_where(
+        &self,
+        condition: fn(&Place<F>) -> bool,
+    ) -> BTreeMap<String, Arc<Place<F>>> {
         let subdirectories = self.subdirectories.read().unwrap_or_else(PoisonError::into_inner);
-        subdirectories.values().filter(|place| condition(place)).cloned().collect()
-    }
-
-    fn all_subdirectories(&self) -> BTreeMap<String, Arc<Place<F>>> {
-        self.subdirectories.read().unwrap_or_else(PoisonError::into_inner).clone()
+        let chosen = subdirectories.iter().filter(|(_, place)| condition(place));
+        chosen.map(|(name, place)| (name.clone(), Arc::clone(place))).collect()
     }
 
     fn subdirectory(&self, file: &str) -> Option<Arc<Place<F>>> {
@@ -287,7 +287,7 @@ impl<F: Files> FragmentDirectory<F> {
     ///
     /// It also lists some of the restored subdirectories. A stamp misses a file system repair, and a removal during this node's own change.
     pub(super) fn list_changed(&self) -> FragmentListing {
-        let all = self.all_subdirectories();
+        let all = self.subdirectories_where(|_| true);
         let has_top_changed = self.top.has_changed();
         let mut files_left = limits::VERIFIED_FILES;
         let mut to_verify = BTreeSet::new();
