@@ -113,14 +113,20 @@ pub(super) async fn chosen_descendants(
 ) -> Vec<Pid> {
     let mut previous = Vec::new();
     loop {
-        let mut found = tree(scan().await, except);
-        found.retain(|it| is_chosen(it.id));
+        let found = scan_chosen(except, &is_chosen).await;
         let running = running_ids(&found);
         if !running.is_empty() || found == previous {
             return running;
         }
         previous = found;
     }
+}
+
+/// The chosen descendants, including those that have ended.
+async fn scan_chosen(except: &BTreeSet<i32>, is_chosen: impl Fn(Pid) -> bool) -> Vec<Process> {
+    let mut found = tree(scan().await, except);
+    found.retain(|process| is_chosen(process.id));
+    found
 }
 
 /// The descendants that are found without a scan. Some kernels list none.
@@ -201,11 +207,11 @@ pub(super) async fn kill_all(except: &BTreeSet<i32>, is_chosen: impl Fn(Pid) -> 
     let began = Instant::now();
     let mut previous: Option<Vec<Process>> = None;
     loop {
-        let mut found = tree(scan().await, except);
-        found.retain(|it| is_chosen(it.id));
+        let found = scan_chosen(except, &is_chosen).await;
         let running = running_ids(&found);
         signal(&running, Signal::KILL);
-        kill_newest_child(|id| !except.contains(&id.as_raw_pid()) && is_chosen(id)).await;
+        let is_target = |id: Pid| !except.contains(&id.as_raw_pid()) && is_chosen(id);
+        let is_refused = kill_newest_child(is_target).await == Err(Errno::PERM);
         if running.is_empty() && previous.as_ref() == Some(&found) {
             return running;
         }
@@ -213,7 +219,8 @@ pub(super) async fn kill_all(except: &BTreeSet<i32>, is_chosen: impl Fn(Pid) -> 
             // On a busy machine, two scans can take longer than the patience. A process that is new has not survived a kill.
             let killed_before = previous.as_deref().map(running_ids).unwrap_or_default();
             let has_survivor = running.iter().any(|process| killed_before.contains(process));
-            let patience = if has_survivor { KILL_PATIENCE } else { SUCCESSOR_PATIENCE };
+            let patience =
+                if has_survivor || is_refused { KILL_PATIENCE } else { SUCCESSOR_PATIENCE };
             if previous.is_some() && began.elapsed() >= patience {
                 return running;
             }
@@ -225,20 +232,19 @@ pub(super) async fn kill_all(except: &BTreeSet<i32>, is_chosen: impl Fn(Pid) -> 
 
 /// A process that starts its successor and ends can be gone before a scan is over. That successor is then this process's newest child,
 /// which is found much sooner.
-async fn kill_newest_child(is_chosen: impl Fn(Pid) -> bool) {
+async fn kill_newest_child(is_chosen: impl Fn(Pid) -> bool) -> Result<(), Errno> {
     let mut ended = None;
     for _ in 0..QUICK_KILLS {
         let newest = listed_children(getpid()).into_iter().rfind(|id| is_chosen(*id));
-        let Some(newest) = newest.filter(|id| ended != Some(*id)) else { return };
-        if kill_process(newest, Signal::KILL).is_err() {
-            return;
-        }
+        let Some(newest) = newest.filter(|id| ended != Some(*id)) else { break };
+        kill_process(newest, Signal::KILL)?;
         // Its successor is adopted only when it has ended.
         match peek(WaitId::Pid(newest)) {
             Ok(None) => sleep(Duration::from_millis(1)).await,
             _ => ended = Some(newest),
         }
     }
+    Ok(())
 }
 
 /// Parses `STATE PARENT`, and the further fields of Linux. A process whose first thread has ended looks like a zombie, but has other threads.
