@@ -9,11 +9,15 @@
 //!   KEY           is about to be printed
 //!   KEY DIGEST    was printed, and has this digest in the state
 //!   KEY -         was printed, and is not in the state
+//!   #STAMP        the following digests belong to the state file with this stamp
 //! ```
+//!
+//! A user may put back a copy of the state file, to have the later changes printed again. That file has another stamp.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
 use std::io::{self, BufRead, BufReader, Write};
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use kvorum_protocol::Key;
@@ -54,8 +58,14 @@ impl Journal {
     /// Applies what an earlier run has left to its saved state.
     pub(super) fn replay(&self, state: &mut BTreeMap<Key, u128>) -> Outcome<()> {
         let Some(file) = open_state(&self.path)? else { return Ok(()) };
-        replay(BufReader::new(file), state)
+        self.stamp_line()
+            .and_then(|stamp_line| replay(BufReader::new(file), stamp_line.as_bytes(), state))
             .map_err(|error| Failure::file("read", &self.path, &error))
+    }
+
+    fn stamp_line(&self) -> io::Result<String> {
+        let state = fs::metadata(&self.state)?;
+        Ok(format!("#{}.{}.{}\n", state.ino(), state.ctime(), state.ctime_nsec()))
     }
 
     /// Records a key before it is printed.
@@ -84,8 +94,9 @@ impl Journal {
 
     /// Durably records the digests of the keys that were printed since the last call.
     pub(super) fn save_digests(&mut self, state: &BTreeMap<Key, u128>) -> Outcome<()> {
+        // Without a state file, no digest counts.
+        let mut lines = self.stamp_line().unwrap_or_else(|_| "#\n".to_owned());
         let Some(file) = &mut self.file else { return Ok(()) };
-        let mut lines = String::new();
         for key in std::mem::take(&mut self.unsaved) {
             let digest = state.get(&key).map_or_else(|| "-".to_owned(), u128::to_string);
             lines += &format!("{} {digest}\n", base64(key.as_bytes()));
@@ -109,11 +120,19 @@ impl Journal {
     }
 }
 
-fn replay(mut journal: impl BufRead, state: &mut BTreeMap<Key, u128>) -> io::Result<()> {
-    let mut line = Vec::new();
+fn replay(
+    mut journal: impl BufRead,
+    stamp_line: &[u8],
+    state: &mut BTreeMap<Key, u128>,
+) -> io::Result<()> {
+    let (mut line, mut has_same_state) = (Vec::new(), false);
     while journal.read_until(b'\n', &mut line)? > 0 {
+        if line.starts_with(b"#") {
+            has_same_state = line == stamp_line;
+        }
         // The key of a torn line was never printed, or has an earlier line. What is left of it may decode to another key or digest.
         match line.strip_suffix(b"\n").and_then(parse) {
+            Some((key, _)) if !has_same_state => drop(state.insert(key, UNSAVED_DIGEST)),
             Some((key, Some(digest))) => drop(state.insert(key, digest)),
             Some((key, None)) => drop(state.remove(&key)),
             None => {}
@@ -149,7 +168,7 @@ mod tests {
         let journal = format!("{}\n{} 123\n", base64(b"first"), base64(b"cart/17"));
         for length in journal.find('\n').expect("a line") + 1..journal.len() {
             let mut state = BTreeMap::new();
-            replay(&journal.as_bytes()[..length], &mut state).expect("it is in memory");
+            replay(&journal.as_bytes()[..length], b"#\n", &mut state).expect("it is in memory");
             assert_eq!(state, [(key("first"), UNSAVED_DIGEST)].into(), "{length} bytes");
         }
     }
@@ -157,8 +176,9 @@ mod tests {
     #[test]
     fn only_a_key_that_was_printed_after_the_last_digests_is_unsaved() {
         let directory = tempfile::tempdir().expect("created");
-        let mut journal =
-            Journal::of(&directory.path().join("state")).ok().flatten().expect("a file");
+        let (path, copy) = (directory.path().join("state"), directory.path().join("copy"));
+        std::fs::write(&path, "").and_then(|()| std::fs::copy(&path, &copy)).expect("written");
+        let mut journal = Journal::of(&path).ok().flatten().expect("a file");
         for name in ["changed", "changed again", "deleted"] {
             assert!(journal.add(&key(name)).is_ok());
         }
@@ -169,5 +189,10 @@ mod tests {
         assert!(journal.replay(&mut state).is_ok());
         let expected = [("changed", 20), ("changed again", UNSAVED_DIGEST), ("same", 10)];
         assert_eq!(state, expected.map(|(name, digest)| (key(name), digest)).into());
+
+        std::fs::rename(copy, path).expect("renamed");
+        assert!(journal.replay(&mut state).is_ok());
+        state.retain(|_, digest| *digest != UNSAVED_DIGEST);
+        assert_eq!(state, [(key("same"), 10)].into(), "no digest counts for a restored copy");
     }
 }
