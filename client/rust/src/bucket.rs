@@ -15,6 +15,7 @@ use kvorum_protocol::message::{
     RequestError, RequestOptions, Response, VersionPage, Why, WhyDone,
 };
 use kvorum_protocol::{About, BucketName, Context, Key, OperationId, Replaces, SessionToken};
+use tokio::time::Instant;
 
 pub use crate::call::Reply;
 use crate::call::{Call, Ready, is_large, only};
@@ -484,6 +485,20 @@ impl GetRequest {
 
     async fn run(
         self,
+        mut session: Option<&mut SessionToken>,
+    ) -> Result<Reply<GetDone>, OperationError> {
+        let began = Instant::now();
+        loop {
+            match self.read_once(session.as_deref_mut()).await {
+                // The value was replaced before its bytes were fetched.
+                Err(error) if error.is_replaced() && began.elapsed() < self.settings.deadline => {}
+                read => return read,
+            }
+        }
+    }
+
+    async fn read_once(
+        &self,
         session: Option<&mut SessionToken>,
     ) -> Result<Reply<GetDone>, OperationError> {
         let (ready, wants_bytes) = (self.ready()?, !self.about_only);

@@ -243,6 +243,11 @@ impl OperationError {
         }
     }
 
+    /// Whether the value was replaced or deleted while its bytes were fetched.
+    pub(crate) fn is_replaced(&self) -> bool {
+        self.refusal() == Some(&RequestError::Replaced)
+    }
+
     /// The error that a node returned for the last attempt, if any.
     pub fn refusal(&self) -> Option<&RequestError> {
         match &self.kind {

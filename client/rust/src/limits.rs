@@ -145,7 +145,8 @@ pub const UPLOAD_PAUSE: Duration = Duration::from_millis(200);
 /// Attempts to finish an upload, when parts must be resent or the response is lost.
 pub const FINISH_ATTEMPTS: u32 = 4;
 
-/// Attempts to open a large value that keeps being replaced before its first bytes arrive.
+/// The least number of attempts to open a large value that keeps being replaced before its first bytes arrive. More follow until the
+/// deadline, as long as each finds another value.
 pub const REPLACED_ATTEMPTS: u32 = 4;
 
 /// The maximum number of a key's interrupted uploads that are compared with a file. More than two are rare.

@@ -19,6 +19,7 @@ import contextlib
 import dataclasses
 import itertools
 import os
+import time
 from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence, Sized
 from types import TracebackType
 from typing import Any, Generic, Literal, TypedDict, Unpack, cast, overload
@@ -493,9 +494,16 @@ class Bucket(Generic[Data]):
         :raises LargeValue: if a value is over 1 MiB and ``any_size`` is not set.
         """
         request = messages.Get(self.name, check_key(key, self.text), self._options(r, None, strict, None, False))
+        end = time.monotonic() + (self._core.deadline_s if deadline is None else deadline)
         found = await self._call(request, messages.GetDone, deadline, session)
-        if _holds_large(found) and self._core.topology.is_consensus(self.name):
-            found = dataclasses.replace(found, versions=(await self._inlined(key, found.versions[0], deadline),))
+        while _holds_large(found) and self._core.topology.is_consensus(self.name):
+            try:
+                found = dataclasses.replace(found, versions=(await self._inlined(key, found.versions[0], deadline),))
+                break
+            except errors.Replaced:
+                if time.monotonic() >= end:
+                    raise
+                found = await self._call(request, messages.GetDone, deadline, session)
         if not any_size and _holds_large(found):
             raise LargeValue
         return found

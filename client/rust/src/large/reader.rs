@@ -19,6 +19,7 @@ use kvorum_protocol::message::{GetRange, GetValue, OwnerCause, OwnerFailure, Req
 use kvorum_protocol::{ContentHash, Key, Part};
 use tokio::io::{AsyncRead, ReadBuf};
 use tokio::task::JoinHandle;
+use tokio::time::Instant;
 
 use super::piece::{Fetched, Route, same};
 use crate::bucket::{Bucket, Reply, Settings, settings};
@@ -85,31 +86,30 @@ impl OpenRequest {
             let kind = ErrorKind::Answered { node, error: RequestError::Replaced };
             value = found.ok_or(OperationError { operation, attempts, retried: false, kind })?;
         }
+        let began = Instant::now();
         for attempt in 1.. {
+            let tried = value.dot;
             let mut reader = Reader::new(&bucket, &key, value, range, settings.deadline);
             let replaced = match reader.next().await {
                 Ok(first) => {
                     reader.put_back(first.unwrap_or_default());
                     return Ok(reader);
                 }
-                Err(error) if is_replaced(&error) && !is_exact => error,
+                Err(error) if error.is_replaced() && !is_exact => error,
                 Err(error) => return Err(error),
             };
             let get = bucket.get(key.to_bytes()).any_size().deadline(settings.deadline);
             let mut values = get.send().await?.answer.values;
+            let has_changed = values.iter().all(|found| found.dot != tried);
+            let is_in_time = began.elapsed() < settings.deadline;
+            let may_repeat = attempt < limits::REPLACED_ATTEMPTS || has_changed && is_in_time;
             match values.pop() {
-                Some(only) if values.is_empty() && attempt < limits::REPLACED_ATTEMPTS => {
-                    value = only;
-                }
+                Some(only) if values.is_empty() && may_repeat => value = only,
                 _ => return Err(replaced),
             }
         }
         unreachable!("it returns after some attempts")
     }
-}
-
-fn is_replaced(error: &OperationError) -> bool {
-    error.refusal() == Some(&RequestError::Replaced)
 }
 
 /// Explains to a person why a large value could not be opened or read, with the names of the nodes at fault.
@@ -132,7 +132,7 @@ pub fn explain_read(error: &OperationError, topology: &Topology) -> String {
         ErrorKind::Answered { error: RequestError::Damaged, .. } => {
             "too many of its fragments are lost or damaged.".to_owned()
         }
-        _ if is_replaced(error) => "it was replaced or deleted during the read.".to_owned(),
+        _ if error.is_replaced() => "it was replaced or deleted during the read.".to_owned(),
         _ => format!("{error}."),
     };
     format!("Cannot read the value: {why}")
