@@ -42,6 +42,22 @@ def long_history(setup):
     return [put_version]
 
 
+def competing_puts(setup):
+    cluster, value, puts = setup.deploy(), random.randbytes(1_000_000), 32
+    cluster.kv("bucket", "create", "history", "--rule", "consensus", "--versioning", "enabled")
+
+    async def write(bucket, key):
+        for _ in range(puts // setup.size):
+            await bucket.put(key, value, deadline=60)
+
+    def compete():
+        key, before = random.randbytes(8), cluster.io_bytes("wchar")
+        with_bucket(cluster, lambda bucket: asyncio.gather(*(write(bucket, key) for _ in range(setup.size))), "history")
+        return {"a put of 1 MB: MB written": (cluster.io_bytes("wchar") - before) / puts / 1e6}
+
+    return [compete]
+
+
 def bench(setup, *words):
     """Runs `kv bench`, which makes its own cluster with the default partitions and mutual TLS."""
     command = [setup.binary, "bench", *words, "--nodes", "3", "--keys", str(setup.size), "--json"]
@@ -94,6 +110,7 @@ def beside_seaweedfs(setup):
 
 SECTIONS = [
     Section("versions", "puts to a key with a long history", "versions", (99, 990), long_history),
+    Section("writers", "competing puts to a key with versioning", "writers", (1, 16), competing_puts, can_shrink=False),
     Section(
         "small",
         "gets, puts and a node's replacement, with values of 256 bytes",
