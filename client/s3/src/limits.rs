@@ -106,6 +106,9 @@ pub(crate) const PARTS: i32 = 10_000;
 /// The entries of a page, the keys of a multi-delete, and the rules of a lifecycle configuration (S3).
 pub(crate) const PAGE: usize = 1_000;
 
+/// The keys whose histories a page of versions fetches first. They show how many more it needs.
+pub(crate) const FIRST_HISTORIES: usize = 8;
+
 /// A key (S3).
 pub(crate) const KEY_BYTES: usize = 1_024;
 

@@ -58,6 +58,19 @@ def test_a_listing_skips_delete_markers(site, s3):
     assert [it["Key"] for it in s3.list_objects_v2(Bucket="marked")["Contents"]] == ["deleted/599", "kept"]
 
 
+def test_a_page_of_versions_fetches_few_more_keys_than_it_lists(site, s3):
+    s3.create_bucket(Bucket="histories")
+    s3.put_bucket_versioning(Bucket="histories", VersioningConfiguration={"Status": "Enabled"})
+    for value in range(5):
+        rows = "".join(f"{number:03},{value}\n" for number in range(150))
+        site.kv("import", "-b", "histories", "--existing", "replace", stdin=f"key,value\n{rows}".encode())
+
+    def list_versions(count):
+        assert len(s3.list_object_versions(Bucket="histories", MaxKeys=count)["Versions"]) == count
+
+    assert least_traffic(site, lambda: list_versions(150)) < least_traffic(site, lambda: list_versions(750)) / 2
+
+
 def test_a_listing_of_uploads_skips_those_of_a_common_prefix(site, s3):
     s3.create_bucket(Bucket="open")
     keys = ["a", "b/", "c/1", "d", *(f"b/{number}" for number in range(HIDDEN))]

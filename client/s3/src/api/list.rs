@@ -190,6 +190,16 @@ impl Query {
         Some(&key[..self.prefix.len() + at + delimiter.len()])
     }
 
+    /// Estimates how many more keys fill a page of versions, which has so many `entries` from so many `keys`.
+    fn histories_needed(&self, entries: usize, keys: usize) -> usize {
+        let missing = self.most + 1 - entries;
+        if keys == 0 {
+            return missing.min(limits::FIRST_HISTORIES);
+        }
+        let versions_per_key = (entries / keys).max(1);
+        missing.div_ceil(versions_per_key).min(limits::PAGE)
+    }
+
     /// Fills a page with the entries after `marker`. Returns whether it is truncated.
     async fn fill(
         &self,
@@ -202,7 +212,12 @@ impl Query {
         let mut scan =
             Scan::new(&self.bucket.keys, &self.prefix, history).after(after, self.most)?;
         scan.request = scan.request.delimiter(self.delimiter.clone().unwrap_or_default());
+        let mut keys = 0;
         while self.most > 0 && page.len() <= self.most {
+            if history {
+                scan.limit = self.histories_needed(page.len(), keys);
+            }
+            keys += 1;
             if page.len() == limits::PAGE && scan.ready.is_empty() {
                 // Making sure would take another native page. At worst, the client's next page is empty.
                 return Ok(scan.pages.has_more());
