@@ -4,6 +4,7 @@ import os
 import signal
 import subprocess
 import time
+import tomllib
 from pathlib import Path
 
 import pytest
@@ -306,6 +307,10 @@ def test_a_mirror_copies_again_what_a_node_has_lost_that_has_just_joined_its_tar
     settings.write_text(plaintext.replace('"0.0.0.0:', '"127.0.0.1:'))
     node = target.start_by_hand("n2")
     target.eventually("cluster", "join", "n2", "--yes", "--wait")
+    # The mirror must see the first disk, as the manual says. On a busy machine, a whole join can fall between two of its readings.
+    [known_disks] = (source.dir / "mirror-state").rglob("*.target-disks")
+    node_id = tomllib.loads(plaintext)["node"]["id"]
+    until(lambda: node_id in known_disks.read_text())
     node.kill()
     node.wait()
     target.wipe("n2")
