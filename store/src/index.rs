@@ -39,6 +39,8 @@ pub struct IndexEntry {
     pub has_uploads: bool,
     /// Whether the newest version is a delete marker. Never set in entries of an earlier release.
     pub is_marked_deleted: bool,
+    /// Whether there are several live values, and none expires. Never set in entries of an earlier release.
+    pub has_lasting_siblings: bool,
     /// When the last live value expires, in milliseconds since 1970. `None` if a value never expires, no value is live, or an upload is
     /// open.
     pub expires_at_ms: Option<u64>,
@@ -92,10 +94,16 @@ impl IndexEntry {
     /// Scrubs and index rebuilds must both use this. If a rebuild kept an entry that a scrub rejects, each would start the other forever.
     pub(crate) fn has_contents_of(&self, computed: &IndexEntry) -> bool {
         let IndexEntry { sequence, location, state, .. } = *computed;
-        // An entry of an earlier release lacks these two.
-        let head = self.head.or(computed.head);
-        let is_marked_deleted = self.is_marked_deleted || computed.is_marked_deleted;
-        let completed = IndexEntry { sequence, location, state, head, is_marked_deleted, ..*self };
+        let completed = IndexEntry {
+            sequence,
+            location,
+            state,
+            // An entry of an earlier release lacks these three.
+            head: self.head.or(computed.head),
+            is_marked_deleted: self.is_marked_deleted || computed.is_marked_deleted,
+            has_lasting_siblings: self.has_lasting_siblings || computed.has_lasting_siblings,
+            ..*self
+        };
         self.is_removed() == computed.is_removed() && completed == *computed
     }
 
@@ -345,6 +353,7 @@ pub(crate) fn digested_entry(
         value_bytes,
         has_uploads: set.uploads().next().is_some(),
         is_marked_deleted: set.is_marked_deleted(),
+        has_lasting_siblings: values > 1 && set.values().all(|(_, it)| it.expires_at_ms.is_none()),
         expires_at_ms: set.expires_at_ms(),
         digest,
         set_digest: (!record.in_doubt).then(|| set.digest()),
@@ -371,6 +380,7 @@ pub(crate) fn removal_entry(
         value_bytes: 0,
         has_uploads: false,
         is_marked_deleted: false,
+        has_lasting_siblings: false,
         expires_at_ms: None,
         digest: 0,
         set_digest: None,

@@ -185,7 +185,12 @@ impl MemoryDisk {
     pub fn reduce_to_format_4(&self) -> usize {
         let mut changed = 0;
         for entry in self.lock().live.entries.values_mut() {
-            let reduced = IndexEntry { head: None, is_marked_deleted: false, ..*entry };
+            let reduced = IndexEntry {
+                head: None,
+                is_marked_deleted: false,
+                has_lasting_siblings: false,
+                ..*entry
+            };
             changed += usize::from(reduced != *entry);
             *entry = reduced;
         }

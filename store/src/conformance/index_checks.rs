@@ -38,6 +38,7 @@ fn entry(sequence: u64) -> IndexEntry {
         value_bytes: 12,
         has_uploads: false,
         is_marked_deleted: false,
+        has_lasting_siblings: false,
         expires_at_ms: sequence.is_multiple_of(2).then_some(sequence << 20),
         digest: u128::from(sequence) << 64,
         set_digest: (sequence % 3 == 1).then_some(SetDigest([sequence as u8; 16])),

@@ -7,7 +7,7 @@ use crate::log::{Location, SegmentId, put_varint, take_varint};
 
 /// The index format version, stored at the start of the sentinel. An index of a version that is not read is rebuilt.
 const VERSION: u8 = 5;
-/// The previous version, which is still read. It differs only in having no [`HEAD`] and no [`MARKED`].
+/// The previous version, which is still read. It differs only in having no [`HEAD`], [`MARKED`] and [`LASTING`].
 const VERSION_WITHOUT_HEADS: u8 = 4;
 /// Set in an entry's first byte for a removal marker.
 const REMOVED: u8 = 1;
@@ -21,6 +21,8 @@ const WHOLE: u8 = 8;
 const HEAD: u8 = 16;
 /// Flag: the newest version is a delete marker.
 const MARKED: u8 = 32;
+/// Flag: there are siblings, and none expires.
+const LASTING: u8 = 64;
 
 /// Bytes of an encoded sentinel.
 const SENTINEL_BYTES: usize = 1 + 16 + 3 * 8;
@@ -35,6 +37,7 @@ pub fn encode_entry(entry: &IndexEntry, out: &mut Vec<u8>) {
     let flags = if entry.has_uploads { flags | UPLOADS } else { flags };
     let flags = if entry.head.is_some() { flags | HEAD } else { flags };
     let flags = if entry.is_marked_deleted { flags | MARKED } else { flags };
+    let flags = if entry.has_lasting_siblings { flags | LASTING } else { flags };
     out.push(if entry.set_digest.is_some() { flags | WHOLE } else { flags });
     put_varint(out, entry.sequence);
     put_varint(out, u64::from(entry.location.segment.0));
@@ -67,7 +70,7 @@ pub fn encode_entry(entry: &IndexEntry, out: &mut Vec<u8>) {
 pub fn decode_entry(bytes: &[u8]) -> Result<IndexEntry, IndexError> {
     let mut reader = Reader { bytes };
     let [flags] = reader.array()?;
-    if flags & !(REMOVED | EXPIRES | UPLOADS | WHOLE | HEAD | MARKED) != 0 {
+    if flags & !(REMOVED | EXPIRES | UPLOADS | WHOLE | HEAD | MARKED | LASTING) != 0 {
         return Err(IndexError::Damaged);
     }
     let sequence = reader.varint()?;
@@ -95,6 +98,7 @@ pub fn decode_entry(bytes: &[u8]) -> Result<IndexEntry, IndexError> {
             value_bytes,
             has_uploads: flags & UPLOADS != 0,
             is_marked_deleted: flags & MARKED != 0,
+            has_lasting_siblings: flags & LASTING != 0,
             expires_at_ms,
             digest,
             set_digest,

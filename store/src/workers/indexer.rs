@@ -465,6 +465,7 @@ mod tests {
             value_bytes: 1,
             has_uploads: false,
             is_marked_deleted: false,
+            has_lasting_siblings: false,
             expires_at_ms: None,
             digest: 1,
             set_digest: None,

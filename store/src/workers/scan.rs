@@ -156,7 +156,8 @@ impl Counted {
             true => (0, 0),
             false => (entry.values, entry.value_bytes),
         };
-        let is_in_doubt = entry.has_uploads || (range.unexpired_only && values.0 > 1);
+        let may_have_expired = values.0 > 1 && !entry.has_lasting_siblings;
+        let is_in_doubt = entry.has_uploads || (range.unexpired_only && may_have_expired);
         Counted {
             values,
             uploads: Vec::new(),

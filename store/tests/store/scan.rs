@@ -193,6 +193,25 @@ fn keys_with_siblings_are_found_page_by_page_however_few_keys_a_page_looks_at() 
 
 /// Some keys are indexed, and the index stores only a key's latest expiry.
 #[test]
+fn siblings_that_never_expire_are_counted_without_reading_them() {
+    let (files, disk) = (SimFiles::new(), MemoryDisk::new());
+    let mut store = Store::open(&files, &disk, ShardOptions::small(), 1).unwrap();
+    store.put("twins", "first");
+    let second = Change::Value { bytes: "other".into(), expires_at_ms: None };
+    store.apply("twins", update(Replaces::Nothing, second, 9_000));
+    store.settle();
+    store.close();
+    let mut store = Store::open(&files, &disk, ShardOptions::small(), 1).unwrap();
+    let before = files.counts().operations;
+    let range = ScanRange { unexpired_only: true, ..range(&[0, 1, 2, 3], "", None, 9) };
+    let token = store.submit(|token| StoreRequest::Scan { token, range });
+    store.settle();
+    let page = store.outcome(token).scanned.unwrap().unwrap();
+    assert_eq!(Vec::from_iter(page.keys.iter().map(|it| (it.values, it.value_bytes))), [(2, 10)]);
+    assert_eq!(files.counts().operations, before);
+}
+
+#[test]
 fn siblings_that_have_expired_are_none_any_more() {
     let mut store =
         Store::open(&SimFiles::new(), &MemoryDisk::new(), ShardOptions::small(), 1).unwrap();
