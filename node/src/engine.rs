@@ -71,6 +71,7 @@ use crate::engine::replica::{Refused, Replica};
 use crate::engine::request::replay_guard::{SeenRequests, Stamps};
 use crate::engine::request::resumed_write::{Restart, ResumedWrite};
 use crate::engine::request::route::{Arrival, RequestContext};
+use crate::engine::request::write_queues::WriteQueues;
 use crate::engine::sync::anti_entropy::AntiEntropy;
 use crate::engine::sync::corruption_repair::DamagedRecords;
 use crate::engine::sync::full_sync::FullSync;
@@ -80,12 +81,13 @@ use crate::epoch::Kept;
 use crate::limits;
 use crate::peer_message::{PeerFrame, PeerMessage, ReplicaRefusal, ReplicateOutcome};
 
-/// A result for the machine that started the work.
+/// A result for the machine that waits for it.
 #[derive(Clone)]
 #[expect(clippy::large_enum_variant, reason = "a box would allocate for every item of a batch")]
 enum ToParent {
     Response(Response),
     Outcome(ChildOutcome),
+    FirstInQueue,
 }
 
 /// The engine of one shard. A clone continues independently from the same state.
@@ -117,6 +119,7 @@ pub struct Engine {
     undecided: Undecided,
     abandoned: Abandoned,
     archive_gc: ArchiveGc,
+    write_queues: WriteQueues,
     settle_queue: SettleQueue,
     events: Events,
     /// Injects planted bugs into inputs and effects.
@@ -157,6 +160,7 @@ impl Engine {
             undecided: Undecided::default(),
             abandoned: Abandoned::new(options.abandoned_every_ms),
             archive_gc: ArchiveGc::default(),
+            write_queues: WriteQueues::default(),
             settle_queue: SettleQueue::default(),
             events: Events::new(options.events),
             edge: Edge::new(options.planted),
@@ -256,6 +260,7 @@ impl Engine {
             self.turn(now, parent, |machine, turn| match result {
                 ToParent::Response(response) => machine.on_response(turn, index, response),
                 ToParent::Outcome(outcome) => machine.on_child(turn, index, outcome),
+                ToParent::FirstInQueue => machine.on_first_in_queue(turn),
             });
         }
     }
@@ -459,6 +464,9 @@ impl Engine {
                 assert!(running.origin.is_none(), "a machine ends only after its answer");
                 self.deadlines.move_to(token, running.alarm_ns, None);
                 self.machines.release(token, running.kind);
+                if let Some(next) = self.write_queues.leave(token) {
+                    self.child_results.push_back((next, 0, ToParent::FirstInQueue));
+                }
             }
         }
         if let Some((origin, again)) = again {
@@ -507,6 +515,7 @@ impl Engine {
             tombstone_gc: Guarded::new(&mut self.tombstone_gc),
             undecided: Guarded::new(&mut self.undecided),
             archive_gc: Guarded::new(&mut self.archive_gc),
+            write_queues: Guarded::new(&mut self.write_queues),
             events: Guarded::new(&mut self.events),
             response: None,
             outcome: None,

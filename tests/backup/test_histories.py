@@ -175,3 +175,18 @@ def test_contents_are_collected_if_their_version_is_removed_while_they_are_archi
         list(pool.map(put_and_remove, range(4)))
     admin = f"http://127.0.0.1:{site.nodes['n1']['admin_port']}"
     until(lambda: metrics(admin)["kvorum_store_live_bytes"] < 150_000, 120)
+
+
+def test_competing_puts_of_long_versions_send_little_more_than_successive_ones(cluster):
+    site = cluster(3)
+    versioned(site)
+    bucket, value = site.connect().bucket("docs"), bytes(1_000_000)
+
+    def traffic(writers):
+        before = site.peer_sent_bytes()
+        with ThreadPoolExecutor(writers) as pool:
+            list(pool.map(lambda _: bucket.put(b"%d" % writers, value, deadline=300), range(16)))
+        return site.peer_sent_bytes() - before
+
+    # On a busy machine, each put may be hedged twice.
+    assert traffic(16) < 2.5 * traffic(1)

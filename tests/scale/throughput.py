@@ -9,7 +9,7 @@ import time
 
 from harness import MIB
 from measure import heads, load, seaweedfs
-from section import Section, with_bucket
+from section import Section, busy_cpu_s, with_bucket
 
 LOAD_S = 10
 
@@ -50,10 +50,12 @@ def competing_puts(setup):
         for _ in range(puts // setup.size):
             await bucket.put(key, value, deadline=60)
 
-    def compete():
-        key, before = random.randbytes(8), cluster.io_bytes("wchar")
+    def put_all():
+        key = random.randbytes(8)
         with_bucket(cluster, lambda bucket: asyncio.gather(*(write(bucket, key) for _ in range(setup.size))), "history")
-        return {"a put of 1 MB: MB written": (cluster.io_bytes("wchar") - before) / puts / 1e6}
+
+    def compete():
+        return {"a put of 1 MB: CPU ms": busy_cpu_s(cluster, put_all) / puts * 1_000}
 
     return [compete]
 

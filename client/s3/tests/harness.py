@@ -186,6 +186,11 @@ class Site(contextlib.ExitStack):
         self.run("openssl", *request.split(), "-addext", "subjectAltName=IP:127.0.0.1")
         return "--tls-cert", "s3.pem", "--tls-key", "s3.key"
 
+    def peer_sent_bytes(self):
+        """The traffic between the nodes so far."""
+        pages = [metrics(f"http://127.0.0.1:{node['admin_port']}") for node in self.nodes.values()]
+        return sum(value for page in pages for name, value in page.items() if "peer_sent_bytes_total" in name)
+
     def fragments(self):
         """The number of fragments on all nodes."""
         return sum(

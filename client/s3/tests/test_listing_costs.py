@@ -3,7 +3,7 @@
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
-from harness import Site, client, metrics
+from harness import Site, client
 
 HIDDEN = 600
 
@@ -25,14 +25,10 @@ def s3(site):
 def least_traffic(site, work):
     """The fewest bytes of several tries, because background work adds to some."""
 
-    def sent():
-        pages = [metrics(f"http://127.0.0.1:{node['admin_port']}") for node in site.nodes.values()]
-        return sum(value for page in pages for name, value in page.items() if "peer_sent_bytes_total" in name)
-
     def measure():
-        before = sent()
+        before = site.peer_sent_bytes()
         work()
-        return sent() - before
+        return site.peer_sent_bytes() - before
 
     return min(measure() for _ in range(8))
 

@@ -20,3 +20,4 @@ pub(super) mod route;
 pub(super) mod session;
 pub(super) mod sloppy_quorum;
 pub(super) mod why;
+pub(super) mod write_queues;

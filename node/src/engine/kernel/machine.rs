@@ -39,6 +39,7 @@ use crate::engine::kernel::stats::EngineStats;
 use crate::engine::options::Shrink;
 use crate::engine::planted::Planted;
 use crate::engine::request::resumed_write::Restart;
+use crate::engine::request::write_queues::WriteQueues;
 use crate::engine::sync::anti_entropy::AntiEntropy;
 use crate::engine::sync::corruption_repair::DamagedRecords;
 use crate::engine::sync::rebalance::Rebalancing;
@@ -117,6 +118,12 @@ pub(crate) trait Machine: Fork + Send {
     /// A [`SubRequest`] of this machine has been answered.
     fn on_response(&mut self, turn: &mut Turn<'_>, index: usize, response: Response) -> Progress {
         let _ = (turn, index, response);
+        Progress::Waiting
+    }
+
+    /// The machines before this one in [`WriteQueues`] have ended.
+    fn on_first_in_queue(&mut self, turn: &mut Turn<'_>) -> Progress {
+        let _ = turn;
         Progress::Waiting
     }
 
@@ -241,6 +248,7 @@ pub(crate) struct Turn<'a> {
     pub(crate) tombstone_gc: Guarded<'a, TombstoneGc>,
     pub(crate) undecided: Guarded<'a, Undecided>,
     pub(crate) archive_gc: Guarded<'a, ArchiveGc>,
+    pub(crate) write_queues: Guarded<'a, WriteQueues>,
     pub(crate) events: Guarded<'a, Events>,
     pub(crate) effects: Guarded<'a, VecDeque<Effect>>,
     pub(crate) response: Option<Response>,

@@ -33,6 +33,7 @@ use crate::engine::request::forward::Relay;
 use crate::engine::request::put::Write;
 use crate::engine::request::replay_guard::{NO_STAMP, has_restarted};
 use crate::engine::request::resolve;
+use crate::engine::request::write_queues::WriteQueues;
 use crate::engine::sync::anti_entropy::AntiEntropy;
 use crate::epoch::CatalogPhase;
 use crate::limits;
@@ -56,6 +57,8 @@ pub(crate) struct Consensus {
     error: Option<RequestError>,
     /// The write waits while these contents are stored in the archive.
     archiving: Option<Archiving>,
+    /// The write waits in [`WriteQueues`].
+    is_queued: bool,
 }
 
 impl Consensus {
@@ -78,6 +81,7 @@ impl Consensus {
             is_in_doubt: false,
             error: None,
             archiving: None,
+            is_queued: false,
         }
     }
 
@@ -164,6 +168,25 @@ impl Consensus {
             turn.stats.forwarded += 1;
             return self.forward(turn, node);
         }
+        let (key, token) = (&self.paxos.place.key, turn.token);
+        if self.adds_long_version(turn) && !turn.write_queues.write(self).enter(key, token) {
+            self.is_queued = true;
+            // The puts before it may be stuck.
+            turn.wake_at(turn.now.mono_ns.midpoint(self.paxos.deadline_ns));
+            return Progress::Waiting;
+        }
+        self.coordinate(turn)
+    }
+
+    fn adds_long_version(&self, turn: &Turn<'_>) -> bool {
+        let Some(write) = &self.paxos.write else { return false };
+        let Change::Value { bytes, .. } = &write.change else { return false };
+        write.versioning == Versioning::Enabled
+            && bytes.len() > turn.shrink.size(limits::QUEUED_VERSION_BYTES)
+    }
+
+    fn coordinate(&mut self, turn: &mut Turn<'_>) -> Progress {
+        self.is_queued = false;
         if let Some(write) = self.paxos.write.as_mut().filter(|_| self.is_in_doubt) {
             (write.is_retry, write.may_be_applied) = (true, true);
         }
@@ -460,6 +483,7 @@ fn revision_of(decision: Decision, wall_ms: u64) -> Result<u64, RequestError> {
 impl Writes<AntiEntropy> for Consensus {}
 impl Writes<ArchiveGc> for Consensus {}
 impl Writes<Peers> for Consensus {}
+impl Writes<WriteQueues> for Consensus {}
 
 impl Machine for Consensus {
     fn start(&mut self, turn: &mut Turn<'_>) -> Progress {
@@ -530,6 +554,10 @@ impl Machine for Consensus {
         self.resume(turn, stored)
     }
 
+    fn on_first_in_queue(&mut self, turn: &mut Turn<'_>) -> Progress {
+        if self.is_queued { self.coordinate(turn) } else { Progress::Waiting }
+    }
+
     fn on_peer_down(&mut self, turn: &mut Turn<'_>, node: NodeId) -> Progress {
         if self.asked == Some(node) {
             return self.abandon(turn);
@@ -558,6 +586,9 @@ impl Machine for Consensus {
     }
 
     fn on_deadline(&mut self, turn: &mut Turn<'_>) -> Progress {
+        if self.is_queued {
+            return self.coordinate(turn);
+        }
         if self.archiving.is_some() {
             // Its requests answer by the same deadline.
             return Progress::Waiting;
