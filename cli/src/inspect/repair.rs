@@ -12,7 +12,7 @@ use clap::{Args, Subcommand};
 use kvorum_client::{Client, OperationError, Topology};
 use kvorum_protocol::Actor;
 use kvorum_protocol::message::{
-    OwnerCause, RepairDone, RepairHolding, RepairedOwner, RepairedValue,
+    OwnerCause, RepairDone, RepairHolding, RepairedOwner, RepairedValue, RequestError,
 };
 use kvorum_ring::{ClassId, KeyHash, NodeId, PartitionId};
 use serde_json::{Value, json};
@@ -562,6 +562,9 @@ fn verdict(sums: &Sums, agree: bool, style: Style) -> String {
 /// A partition is abandoned after this many consecutive steps without progress.
 const STALLED_STEPS_MAX: u32 = 5;
 
+/// How often a step tries all owners if new epochs interrupt it. One epoch can do that to each owner in turn, as it spreads.
+const ROUNDS_OF_OWNERS: u32 = 3;
+
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 struct Place {
     pub(super) class: ClassId,
@@ -609,6 +612,16 @@ impl<'a> Walk<'a> {
     /// # Errors
     /// The last owner's error, if all fail.
     pub(super) async fn step(&mut self) -> Result<RepairDone, OperationError> {
+        for _ in 1..ROUNDS_OF_OWNERS {
+            match self.try_owners().await {
+                Err(error) if error.refusal() == Some(&RequestError::WrongLayout) => {}
+                ended => return ended,
+            }
+        }
+        self.try_owners().await
+    }
+
+    async fn try_owners(&mut self) -> Result<RepairDone, OperationError> {
         let from = self.rest.unwrap_or(KeyHash(0));
         let mut leaders = self.leaders.clone().into_iter();
         loop {
