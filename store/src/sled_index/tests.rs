@@ -238,7 +238,7 @@ fn cut_surplus_and_unknown_bytes_are_damage_and_never_a_panic() {
     bytes.push(0);
     assert_eq!(decode_entry(&bytes), Err(IndexError::Damaged));
     bytes.pop();
-    bytes[0] |= 64;
+    bytes[0] |= 128;
     assert_eq!(decode_entry(&bytes), Err(IndexError::Damaged));
     assert_eq!(
         decode_entry(&[1, 0, 255, 255, 255, 255, 255, 255, 255, 255, 255, 255]),

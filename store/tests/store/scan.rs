@@ -193,22 +193,26 @@ fn keys_with_siblings_are_found_page_by_page_however_few_keys_a_page_looks_at() 
 
 /// Some keys are indexed, and the index stores only a key's latest expiry.
 #[test]
-fn siblings_that_never_expire_are_counted_without_reading_them() {
-    let (files, disk) = (SimFiles::new(), MemoryDisk::new());
-    let mut store = Store::open(&files, &disk, ShardOptions::small(), 1).unwrap();
-    store.put("twins", "first");
-    let second = Change::Value { bytes: "other".into(), expires_at_ms: None };
-    store.apply("twins", update(Replaces::Nothing, second, 9_000));
-    store.settle();
-    store.close();
-    let mut store = Store::open(&files, &disk, ShardOptions::small(), 1).unwrap();
-    let before = files.counts().operations;
-    let range = ScanRange { unexpired_only: true, ..range(&[0, 1, 2, 3], "", None, 9) };
-    let token = store.submit(|token| StoreRequest::Scan { token, range });
-    store.settle();
-    let page = store.outcome(token).scanned.unwrap().unwrap();
-    assert_eq!(Vec::from_iter(page.keys.iter().map(|it| (it.values, it.value_bytes))), [(2, 10)]);
-    assert_eq!(files.counts().operations, before);
+fn siblings_are_read_to_be_counted_only_if_one_expires() {
+    for expires_at_ms in [None, Some(u64::MAX)] {
+        let (files, disk) = (SimFiles::new(), MemoryDisk::new());
+        let mut store = Store::open(&files, &disk, ShardOptions::small(), 1).unwrap();
+        store.put("twins", "first");
+        let second = Change::Value { bytes: "other".into(), expires_at_ms };
+        store.apply("twins", update(Replaces::Nothing, second, 9_000));
+        store.settle();
+        // Meanwhile the key is indexed.
+        store.pass_ms(60_000);
+        store.settle();
+        let before = files.counts().operations;
+        let range = ScanRange { unexpired_only: true, ..range(&[0, 1, 2, 3], "", None, 9) };
+        let token = store.submit(|token| StoreRequest::Scan { token, range });
+        store.settle();
+        let page = store.outcome(token).scanned.unwrap().unwrap();
+        let counted = Vec::from_iter(page.keys.iter().map(|key| (key.values, key.value_bytes)));
+        assert_eq!(counted, [(2, 10)]);
+        assert_eq!(files.counts().operations > before, expires_at_ms.is_some());
+    }
 }
 
 #[test]
