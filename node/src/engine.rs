@@ -87,7 +87,8 @@ use crate::peer_message::{PeerFrame, PeerMessage, ReplicaRefusal, ReplicateOutco
 enum ToParent {
     Response(Response),
     Outcome(ChildOutcome),
-    FirstInQueue,
+    /// It need not wait in its [`WriteQueues`] any more.
+    Released,
 }
 
 /// The engine of one shard. A clone continues independently from the same state.
@@ -260,7 +261,7 @@ impl Engine {
             self.turn(now, parent, |machine, turn| match result {
                 ToParent::Response(response) => machine.on_response(turn, index, response),
                 ToParent::Outcome(outcome) => machine.on_child(turn, index, outcome),
-                ToParent::FirstInQueue => machine.on_first_in_queue(turn),
+                ToParent::Released => machine.on_released(turn),
             });
         }
     }
@@ -464,8 +465,8 @@ impl Engine {
                 assert!(running.origin.is_none(), "a machine ends only after its answer");
                 self.deadlines.move_to(token, running.alarm_ns, None);
                 self.machines.release(token, running.kind);
-                if let Some(next) = self.write_queues.leave(token) {
-                    self.child_results.push_back((next, 0, ToParent::FirstInQueue));
+                for next in self.write_queues.leave(token) {
+                    self.child_results.push_back((next, 0, ToParent::Released));
                 }
             }
         }

@@ -24,9 +24,6 @@ pub const MAX_HOPS: u8 = 2;
 /// The backoff must exceed the rounds of all requests that compete for a key, which can be hundreds, or none of them ever wins.
 pub const BALLOT_BACKOFF_DOUBLINGS: u32 = 10;
 
-/// Puts of longer values to one key with versioning run one after the other. Shorter ones gain more from sharing their syncs.
-pub const QUEUED_VERSION_BYTES: usize = 64 << 10;
-
 /// How long a get in a `consensus` bucket waits for the digests of a bare majority before it asks all owners, in milliseconds.
 pub const DIGEST_PATIENCE_MS: u64 = 20;
 

@@ -180,7 +180,7 @@ def test_contents_are_collected_if_their_version_is_removed_while_they_are_archi
 def test_competing_puts_of_long_versions_send_little_more_than_successive_ones(cluster):
     site = cluster(3)
     versioned(site)
-    bucket, value = site.connect().bucket("docs"), bytes(1_000_000)
+    bucket, value = site.connect().bucket("docs"), bytes(60_000)
 
     def traffic(writers):
         before = site.peer_sent_bytes()

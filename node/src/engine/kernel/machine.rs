@@ -121,8 +121,8 @@ pub(crate) trait Machine: Fork + Send {
         Progress::Waiting
     }
 
-    /// The machines before this one in [`WriteQueues`] have ended.
-    fn on_first_in_queue(&mut self, turn: &mut Turn<'_>) -> Progress {
+    /// The long puts before this write in [`WriteQueues`] have ended.
+    fn on_released(&mut self, turn: &mut Turn<'_>) -> Progress {
         let _ = turn;
         Progress::Waiting
     }

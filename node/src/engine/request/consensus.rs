@@ -169,7 +169,8 @@ impl Consensus {
             return self.forward(turn, node);
         }
         let (key, token) = (&self.paxos.place.key, turn.token);
-        if self.adds_long_version(turn) && !turn.write_queues.write(self).enter(key, token) {
+        let (is_write, is_long) = (self.paxos.write.is_some(), self.adds_long_version(turn));
+        if is_write && turn.write_queues.write(self).enter(key, token, is_long) {
             self.is_queued = true;
             // The puts before it may be stuck.
             turn.wake_at(turn.now.mono_ns.midpoint(self.paxos.deadline_ns));
@@ -182,7 +183,7 @@ impl Consensus {
         let Some(write) = &self.paxos.write else { return false };
         let Change::Value { bytes, .. } = &write.change else { return false };
         write.versioning == Versioning::Enabled
-            && bytes.len() > turn.shrink.size(limits::QUEUED_VERSION_BYTES)
+            && bytes.len() > turn.shrink.size(bounds::KEPT_HISTORY_BYTES)
     }
 
     fn coordinate(&mut self, turn: &mut Turn<'_>) -> Progress {
@@ -554,7 +555,7 @@ impl Machine for Consensus {
         self.resume(turn, stored)
     }
 
-    fn on_first_in_queue(&mut self, turn: &mut Turn<'_>) -> Progress {
+    fn on_released(&mut self, turn: &mut Turn<'_>) -> Progress {
         if self.is_queued { self.coordinate(turn) } else { Progress::Waiting }
     }
 
