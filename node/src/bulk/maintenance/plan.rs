@@ -53,7 +53,7 @@ pub(crate) struct Plan {
     pub(crate) is_retry: bool,
     /// Other holders wait for this work.
     pub(crate) is_awaited: bool,
-    /// The other holders that have to copy a fragment before this node can remove its spares.
+    /// The other holders that have to copy a fragment before this node can remove its spares, or before the part is safe.
     pub(crate) awaits: Vec<NodeId>,
     /// The other holders that have spares, if removing those is the only work left.
     pub(crate) others_with_spares: Vec<NodeId>,
@@ -135,7 +135,7 @@ impl Plan {
         plan.is_awaited = plan.risk != Risk::None || !is_last || targets.has_duplicates();
         if is_last {
             plan.spares = removal(&targets, held, &spares);
-        } else if !spares.is_empty() && !is_blocked {
+        } else if (!spares.is_empty() || plan.risk != Risk::None) && !is_blocked {
             let sources = copies.iter().filter_map(|(index, _)| source(&targets, held, *index));
             plan.awaits = sources.filter(|node| *node != turn.me).collect();
         }
