@@ -492,9 +492,9 @@ impl Reports<'_> {
                 let differs = |dot: Dot| seen.clock.covers(dot) && !holds(seen, dot);
                 // If the other owner has seen an event that the holder has not, that event may have replaced the version.
                 let excused = !held.clock.descends(&seen.clock);
-                // Expiry and aborted uploads remove a version without an event.
+                // Expiry, aborted uploads and the GC of hidden duplicates remove a version without an event.
                 let lasts = written_versions(&held.versions)
-                    .filter(|version| version.expires_at_ms.is_none());
+                    .filter(|version| version.expires_at_ms.is_none() && !version.hidden);
                 let of = lasts.filter(|version| !excused && differs(version.dot));
                 findings.extend(of.map(|version| Finding::Contradiction {
                     holder,

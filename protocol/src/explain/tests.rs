@@ -320,6 +320,14 @@ fn a_hidden_attempt_is_no_sibling() {
 }
 
 #[test]
+fn a_hidden_attempt_that_one_owner_has_dropped_is_no_contradiction() {
+    let mut held = record(&[(10, 2), (20, 1)], &[dot(10, 2)]);
+    held.versions[0].hidden = true;
+    let dropped = record(&[(10, 2), (20, 1)], &[]);
+    assert_ne!(explain(&done([held.clone(), dropped, held])).verdict, Verdict::Contradiction);
+}
+
+#[test]
 fn owners_that_know_the_same_and_hold_different_versions_contradict_each_other() {
     let held = record(&[(10, 2)], &[dot(10, 2)]);
     let lost = record(&[(10, 2)], &[]);
