@@ -191,7 +191,6 @@ fn keys_with_siblings_are_found_page_by_page_however_few_keys_a_page_looks_at() 
     assert!((9..60).contains(&pages), "{pages}");
 }
 
-/// Some keys are indexed, and the index stores only a key's latest expiry.
 #[test]
 fn siblings_are_read_to_be_counted_only_if_one_expires() {
     for expires_at_ms in [None, Some(u64::MAX)] {
@@ -215,6 +214,7 @@ fn siblings_are_read_to_be_counted_only_if_one_expires() {
     }
 }
 
+/// Some keys are indexed, and the index stores only a key's latest expiry.
 #[test]
 fn siblings_that_have_expired_are_none_any_more() {
     let mut store =
