@@ -95,12 +95,11 @@ pub(crate) enum Reading {
         read: LogRead,
         partitions: PartitionSet,
     },
-    /// Values that expired by `expired_by_ms` count as tombstones.
     Tombstones {
         token: Token,
         range: TombstoneRange,
         overlay: Vec<TombstoneOverlay>,
-        expired_by_ms: u64,
+        expired: Expired,
     },
     Digest {
         records: Vec<Undigested>,
@@ -212,6 +211,21 @@ pub(crate) struct ContentsOverlay {
     pub(crate) record: Option<Arc<Record>>,
     /// The digest of the live versions, if its Merkle tree has it.
     pub(crate) digest: Option<u128>,
+}
+
+/// The expired values that a tombstone listing includes.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Expired {
+    /// The latest expiry, by the wall clock.
+    pub(crate) by_ms: u64,
+    /// The newest record. A later one may hold a write that can still be retried, whatever the wall clocks say.
+    pub(crate) through_sequence: u64,
+}
+
+impl Expired {
+    pub(crate) fn includes(self, expires_at_ms: Option<u64>, sequence: u64) -> bool {
+        expires_at_ms.is_some_and(|at_ms| at_ms <= self.by_ms) && sequence <= self.through_sequence
+    }
 }
 
 /// Like [`ContentsOverlay`], for a tombstone listing.

@@ -641,6 +641,8 @@ pub struct TombstoneRange {
     pub limit: u32,
     /// Values that expired at least this long ago count as tombstones, in milliseconds of the wall clock.
     pub expired_ms: u64,
+    /// They count only if their record has not changed for this long, in milliseconds of the monotonic clock.
+    pub unchanged_ms: u64,
 }
 
 /// A page of tombstones.

@@ -213,7 +213,7 @@ impl Shard {
     fn note_tombstone(&mut self, record: &Record) {
         let RecordKey { class, partition, .. } = record.key;
         let place = Partition { class, partition };
-        let Tombstones { none, looked_at, overgrown } = &mut self.tombstones;
+        let Tombstones { none, looked_at, overgrown, .. } = &mut self.tombstones;
         if record.set.is_tombstone() {
             none.remove(&place);
             looked_at.remove(&place);

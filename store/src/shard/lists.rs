@@ -124,8 +124,7 @@ impl Shard {
             }
             Listing::Tombstones(range) => {
                 let overlay = self.tombstone_overlays(&range);
-                let expired_by_ms = self.now.wall_ms.saturating_sub(range.expired_ms);
-                Reading::Tombstones { token, range, overlay, expired_by_ms }
+                Reading::Tombstones { token, range, overlay, expired: self.expired(&range) }
             }
         }))
     }

@@ -14,8 +14,9 @@ use super::Shard;
 use super::backlog::Region;
 use super::lists::Listing;
 use super::table::Slot;
+use crate::clock::NS_PER_MS;
 use crate::event::{ReadError, StoreEvent, StoreRefusal};
-use crate::job::TombstoneOverlay;
+use crate::job::{Expired, TombstoneOverlay};
 use crate::log::EntryBody;
 use crate::manifest::Partition;
 use crate::planted::Planted;
@@ -31,6 +32,21 @@ pub(crate) struct Tombstones {
     pub(super) looked_at: BTreeMap<Partition, u64>,
     /// Records with too many obsolete vector clock entries, among those written since the shard was opened.
     pub(super) overgrown: BTreeSet<RecordKey>,
+    /// Records up to this sequence have not changed for [`TombstoneRange::unchanged_ms`].
+    unchanged_through: u64,
+    /// The next value of `unchanged_through`, and the monotonic time at which it was the newest sequence.
+    sample: Option<(u64, u64)>,
+}
+
+impl Tombstones {
+    /// Advances `unchanged_through`. With one sample at a time, a record waits between one and two periods.
+    fn note_newest(&mut self, newest: u64, now_ns: u64, period_ms: u64) {
+        let (sequence, sampled_ns) = *self.sample.get_or_insert((newest, now_ns));
+        if now_ns - sampled_ns >= period_ms * NS_PER_MS {
+            self.unchanged_through = if period_ms == 0 { newest } else { sequence };
+            self.sample = Some((newest, now_ns));
+        }
+    }
 }
 
 fn place(range: &TombstoneRange) -> Partition {
@@ -47,13 +63,21 @@ impl Shard {
     }
 
     pub(super) fn list_tombstones(&mut self, token: Token, range: TombstoneRange) {
-        let expired_by_ms = self.now.wall_ms.saturating_sub(range.expired_ms);
+        self.tombstones.note_newest(self.commits.newest, self.now.mono_ns, range.unchanged_ms);
         let until_ms = self.tombstones.none.get(&place(&range));
-        if until_ms.is_some_and(|until_ms| *until_ms > expired_by_ms) {
+        if until_ms.is_some_and(|until_ms| *until_ms > self.expired(&range).by_ms) {
             let result = Ok(TombstonePage { keys: self.overgrown(&range), ..Default::default() });
             return self.events.push_back(StoreEvent::Tombstones { token, result });
         }
         self.scans.push_back((token, Listing::Tombstones(range)));
+    }
+
+    /// The expired values that count as tombstones now.
+    pub(super) fn expired(&self, range: &TombstoneRange) -> Expired {
+        Expired {
+            by_ms: self.now.wall_ms.saturating_sub(range.expired_ms),
+            through_sequence: self.tombstones.unchanged_through,
+        }
     }
 
     /// The keys of a partition whose newest version is not indexed.
@@ -61,11 +85,7 @@ impl Shard {
         if range.from == KeyHash(0) {
             self.tombstones.looked_at.insert(place(range), u64::MAX);
         }
-        let expired_by_ms = self.now.wall_ms.saturating_sub(range.expired_ms);
-        let is_spent = |record: &Record| {
-            record.set.is_tombstone()
-                || record.set.expires_at_ms().is_some_and(|at_ms| at_ms <= expired_by_ms)
-        };
+        let expired = self.expired(range);
         let region = Region::new(Space::Owned, range.class, range.partition);
         self.table.prefetch_slots(self.unindexed.region(region).iter());
         let entries = self.unindexed.region(region).iter().map(|slot| self.table.entry(*slot));
@@ -74,7 +94,8 @@ impl Shard {
             let expires_at_ms = record.and_then(|record| record.set.expires_at_ms());
             TombstoneOverlay {
                 key: entry.key.to_index_bytes().into(),
-                is_spent: record.is_some_and(|record| is_spent(record)),
+                is_spent: record.is_some_and(|record| record.set.is_tombstone())
+                    || expired.includes(expires_at_ms, entry.sequence),
                 expires_at_ms,
                 digest: expires_at_ms.and(record).map(|record| record.set.digest()),
             }

@@ -14,7 +14,7 @@ use super::Reader;
 use crate::event::ReadError;
 use crate::files::{File, Files};
 use crate::index::{Index, IndexEntry, IndexError};
-use crate::job::{ContentsOverlay, Fingerprinting, Loaded, Need, TombstoneOverlay};
+use crate::job::{ContentsOverlay, Expired, Fingerprinting, Loaded, Need, TombstoneOverlay};
 use crate::limits;
 use crate::log::{Location, Logged, parse_frame};
 use crate::request::{
@@ -111,13 +111,13 @@ pub(crate) fn page<I: Index>(
     Ok(ContentsPage { keys, more })
 }
 
-/// A page of a partition's tombstones, including keys that expired by `expired_by_ms`. Also returns the earliest expiry of the other keys,
+/// A page of a partition's tombstones, including the `expired` values. Also returns the earliest expiry of the other keys,
 /// `u64::MAX` for never. `overlay`, ascending by index key, takes precedence over the index.
 pub(crate) fn tombstones<I: Index>(
     index: &I,
     range: &TombstoneRange,
     overlay: &[TombstoneOverlay],
-    expired_by_ms: u64,
+    expired: Expired,
 ) -> Result<(TombstonePage, u64), IndexError> {
     let TombstoneRange { class, partition, from, limit, .. } = *range;
     let mut next_expiry_ms = u64::MAX;
@@ -142,9 +142,8 @@ pub(crate) fn tombstones<I: Index>(
         if is_in_overlay || entry.is_removed() {
             return;
         }
-        if entry.holds_nothing() || entry.has_expired(expired_by_ms) {
-            let expired = if entry.expires_at_ms.is_some() { entry.set_digest } else { None };
-            add(key, expired);
+        if entry.holds_nothing() || expired.includes(entry.expires_at_ms, entry.sequence) {
+            add(key, entry.expires_at_ms.and(entry.set_digest));
         } else if let Some(at_ms) = entry.expires_at_ms {
             next_expiry_ms = next_expiry_ms.min(at_ms);
         }

@@ -66,8 +66,8 @@ impl<F: Files, I: Index> Reader<F, I> {
             Reading::Log { read, partitions } => {
                 Finished::Log { read, result: self.read_log(read, &partitions) }
             }
-            Reading::Tombstones { token, range, overlay, expired_by_ms } => {
-                let result = contents::tombstones(&*self.index, &range, &overlay, expired_by_ms);
+            Reading::Tombstones { token, range, overlay, expired } => {
+                let result = contents::tombstones(&*self.index, &range, &overlay, expired);
                 let result = result.map_err(|_| ReadError::IndexDamaged);
                 Finished::Tombstones { token, range, result }
             }

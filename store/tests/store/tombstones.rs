@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use kvorum_protocol::{Actor, Change, EncodedSet, OperationId, Replaces, Space};
+use kvorum_protocol::{Actor, Change, EncodedSet, OperationId, RecordKey, Replaces, Space};
 use kvorum_ring::{ClassId, KeyHash, NodeId, PartitionId};
 use kvorum_store::memory_index::{IndexDamage, MemoryDisk};
 use kvorum_store::sim_files::SimFiles;
@@ -31,7 +31,7 @@ const EXPIRED_MS: u64 = 1_000;
 
 fn page(store: &mut Store, partition: u32, from: KeyHash, limit: u32) -> TombstonePage {
     let (class, partition, expired_ms) = (ClassId(0), PartitionId(partition), EXPIRED_MS);
-    let range = TombstoneRange { class, partition, from, limit, expired_ms };
+    let range = TombstoneRange { class, partition, from, limit, expired_ms, unchanged_ms: 0 };
     let token = store.submit(|token| StoreRequest::Tombstones { token, range });
     store.settle();
     store.outcome(token).tombstones.expect("it is answered").expect("the index is whole")
@@ -266,5 +266,35 @@ fn what_has_expired_is_listed_no_more_and_later_found_with_the_tombstones() {
             store.close();
             store = open(&files, &disk, 2);
         }
+    }
+}
+
+#[test]
+fn a_value_that_is_written_after_its_expiry_waits_by_the_monotonic_clock() {
+    const UNCHANGED_MS: u64 = 500;
+    let (files, disk) = (SimFiles::new(), MemoryDisk::new());
+    let mut store = open(&files, &disk, 1);
+    let is_listed = |store: &mut Store| {
+        let RecordKey { class, partition, .. } = key("k");
+        let (from, unchanged_ms) = (KeyHash(0), UNCHANGED_MS);
+        let range =
+            TombstoneRange { class, partition, from, limit: 9, expired_ms: 0, unchanged_ms };
+        let token = store.submit(|token| StoreRequest::Tombstones { token, range });
+        store.settle();
+        !store.outcome(token).tombstones.unwrap().unwrap().keys.is_empty()
+    };
+    store.now.wall_ms = 3_600_000;
+    let expired = Change::Value { bytes: bytes::Bytes::from_static(b"v"), expires_at_ms: Some(1) };
+    store.apply("k", update(Replaces::Nothing, expired, 1));
+    store.settle();
+    for is_open_again in [false, true] {
+        assert!(!is_listed(&mut store), "{is_open_again}");
+        store.now.wall_ms += 3_600_000;
+        assert!(!is_listed(&mut store), "{is_open_again}");
+        store.now.mono_ns += UNCHANGED_MS * 1_000_000;
+        assert!(is_listed(&mut store), "{is_open_again}");
+        store.close();
+        store = open(&files, &disk, 2);
+        store.now.wall_ms = 3_600_000;
     }
 }

@@ -82,7 +82,8 @@ fn scan(store: &mut Store, wanted: Wanted) -> Vec<(String, u16, u64, Vec<Upload>
 fn tombstones(store: &mut Store) -> usize {
     let count = |partition| {
         let (class, partition, from) = (ClassId(0), PartitionId(partition), KeyHash(0));
-        let range = TombstoneRange { class, partition, from, limit: 9, expired_ms: 0 };
+        let range =
+            TombstoneRange { class, partition, from, limit: 9, expired_ms: 0, unchanged_ms: 0 };
         let token = store.submit(|token| StoreRequest::Tombstones { token, range });
         store.settle();
         store.outcome(token).tombstones.unwrap().unwrap().keys.len()

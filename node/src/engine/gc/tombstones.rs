@@ -17,7 +17,8 @@
 //!
 //! **Expired values** are removed by the same rounds. Each node reports its wall clock in step 1. A value that has expired by all of these
 //! clocks is confirmed as a tombstone with the same vector clock, which wins over the value in a merge. So one wrong clock cannot destroy a
-//! value. Only the record that the leader listed before step 1 can expire, because a clock may be set back after it was read.
+//! value. Only the record that the leader listed before step 1 can expire, because a clock may be set back after it was read. That
+//! tombstone lacks the value's operation ids, so the record must have been unchanged for the grace period.
 //!
 //! **Vector clocks** of live records are pruned by the same rounds. An entry is *spent* if its actor ended with a coordinator's restart and
 //! has no version left. A coordinator that could continue such an actor forgets it together with the entry. A record is pruned once it has
@@ -762,7 +763,9 @@ impl Machine for GcRound {
             (self.partition, self.from, turn.tombstone_gc.page());
         // Any write that may still be retried was sent before the value expired. The margin covers the slowest clock seen in a round.
         let expired_ms = turn.tombstone_gc.rest_ms() + turn.tombstone_gc.lag_ms();
-        let range = TombstoneRange { class, partition, from, limit, expired_ms };
+        // That fails if the expiry came from a slower clock than the owners', or theirs have jumped. So the record must be old as well.
+        let unchanged_ms = turn.tombstone_gc.rest_ms();
+        let range = TombstoneRange { class, partition, from, limit, expired_ms, unchanged_ms };
         turn.store(StoreRequest::Tombstones { token: turn.token, range });
         Progress::Waiting
     }
