@@ -1,6 +1,6 @@
 //! The requester's side of a rebuild or streaming: scans a source, merges its records, saves checkpoints, and syncs at the end.
 
-use kvorum_antientropy::walk::Held;
+use kvorum_antientropy::walk::{ClassPartition, Held};
 use kvorum_antientropy::{Answer, Question, Refusal, Walk, WalkStep};
 use kvorum_protocol::message::TaskKind;
 use kvorum_protocol::{EncodedSet, RecordKey, Run};
@@ -80,9 +80,13 @@ impl RebuildWalk {
                     return self.pause_until(turn, at_ns);
                 }
                 let range = RecordsRange { class, partition, after, through: None };
-
                 let ahead = self.walk.ahead(turn.rebuild.partitions_ahead());
-                turn.store(StoreRequest::Records { token, range, fetch: Fetch::Digests, ahead });
+                let mut compared = ahead.iter().copied().chain([(class, partition)]);
+                let fetch = match compared.any(|it| stays_among_fewer_owners(turn, it)) {
+                    true => Fetch::Verified,
+                    false => Fetch::Digests,
+                };
+                turn.store(StoreRequest::Records { token, range, fetch, ahead });
                 Progress::Waiting
             }
             WalkStep::Ask(question) => self.ask(turn, question),
@@ -190,6 +194,15 @@ impl RebuildWalk {
         }
         Progress::Done
     }
+}
+
+/// Whether this node keeps a partition whose replica set shrinks. Its records may be old, and corrupt without its index showing it. The
+/// sources would not send those, though their copies are about to stop counting.
+fn stays_among_fewer_owners(turn: &Turn<'_>, (class, partition): ClassPartition) -> bool {
+    let replicas = turn.view.replica_sets(class, partition);
+    replicas.next.len() < replicas.serving.len()
+        && replicas.next.contains(&turn.me)
+        && replicas.serving.contains(&turn.me)
 }
 
 impl Writes<Epochs> for RebuildWalk {}
