@@ -5,8 +5,11 @@ use std::path::{Path, PathBuf};
 use std::sync::LazyLock;
 
 /// The extensions or names of the files that the rules check. All other files count as data.
-const TEXTS: [&str; 11] =
-    ["rs", "toml", "md", "yml", "yaml", "sh", "json", "txt", "py", "justfile", "run"];
+const TEXTS: [&str; 13] =
+    ["rs", "toml", "md", "yml", "yaml", "sh", "json", "txt", "py", "go", "ts", "justfile", "run"];
+
+/// The folders that tools fill.
+const NOT_OURS: [&str; 4] = ["target", ".git", "node_modules", "dist"];
 
 /// One text file of the repository.
 pub(crate) struct Source {
@@ -58,7 +61,7 @@ fn walk() -> Vec<Source> {
         for entry in fs::read_dir(&folder).expect("a readable folder") {
             let path = entry.expect("a readable entry").path();
             let name = path.file_name().expect("a name").to_string_lossy().into_owned();
-            if path.is_dir() && !path.is_symlink() && !["target", ".git"].contains(&&*name) {
+            if path.is_dir() && !path.is_symlink() && !NOT_OURS.contains(&&*name) {
                 folders.push(path);
             } else if path.is_file() && TEXTS.contains(&name.rsplit('.').next().unwrap_or_default())
             {
