@@ -1,4 +1,4 @@
-//! `kv lock`: runs a command under a [`lease`], as `flock` does under a file lock.
+//! `kv lock`: runs a command under a [`Lease`], as `flock` does under a file lock.
 //!
 //! The process that the user starts is only the [`caller`]. It starts itself again as the *guard*, which holds the lease and is the parent
 //! of the command's [`job`]. The guard has a process group of its own. So Ctrl-Z stops the caller and the command, and the lock stays held.
@@ -6,24 +6,23 @@
 
 mod caller;
 mod job;
-mod lease;
 mod processes;
 mod relay;
 mod suspension;
 
 use std::collections::BTreeSet;
 use std::ffi::OsString;
-use std::sync::Arc;
 use std::time::Duration;
 
 use clap::Args;
-use kvorum_client::{Client, ErrorKind, OperationError};
-use kvorum_protocol::{BucketName, ErrorClass, Key, RequestError, Versioning};
+use kvorum_client::lease::{Lease, LeaseError, LeaseRequest};
+use kvorum_client::limits::LEASE_POLL;
+use kvorum_client::{Client, ErrorKind};
+use kvorum_protocol::{BucketName, Key, RequestError};
 use rustix::process::{Pid, Signal, getpid, getppid};
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::sleep;
 
 use self::job::{Job, Start};
-use self::lease::{Lease, POLL};
 use self::relay::Relay;
 use crate::connect::request::check_consensus;
 use crate::connect::{connect, explain};
@@ -48,6 +47,10 @@ then SIGKILL before the lease ends, and the exit code is 9.
 
 /// How long a signal that ends the wait for the lock is delayed by a write in flight, and then by the release.
 const RELEASE_PATIENCE: Duration = Duration::from_secs(1);
+
+/// The share of the time to live after which the command gets SIGKILL. It gets SIGTERM at [`Lease::LOST_AT`]. The rest is a margin for the
+/// nodes' clocks.
+const KILL_AT: f64 = 0.85;
 
 /// Arguments of `kv lock`.
 #[derive(Debug, Clone, Args)]
@@ -88,14 +91,16 @@ pub(crate) async fn run(options: &LockArguments, output: Output) -> Outcome<Exit
     #[cfg(target_os = "linux")]
     let _ = rustix::thread::set_name(caller::GUARD_NAME);
     die_on_panic();
+    let key = args::key(options.name.clone(), false)?;
     let (mut lease, relay) = tokio::select! {
-        taken = take_lease(options, caller, output) => taken?,
+        taken = take_lease(&key, options, caller, output) => taken?,
         () = end_of(caller) => return Ok(ExitCode::Unknown),
     };
-    let name = key_text(&lease.key);
-    output.detail(|| format!("holding the lock {name} with token {}", lease.revision));
-    let ran = supervise(&mut lease, relay, &options.command, caller, output).await;
-    let has_ended_in_time = lease.cannot_have_expired();
+    let name = key_text(&key);
+    output.detail(|| format!("holding the lock {name} with token {}", lease.token()));
+    let ran = supervise(&lease, &key, relay, options, caller, output).await;
+    let cannot_have_expired = |lease: &Lease| lease.age() < options.ttl.mul_f64(KILL_AT);
+    let has_ended_in_time = cannot_have_expired(&lease);
     let released = lease.release().await;
     let Ended { code, has_ended_leftovers } = ran.map_err(|it| with_renewal_error(it, &lease))?;
     if has_ended_leftovers {
@@ -104,9 +109,9 @@ pub(crate) async fn run(options: &LockArguments, output: Output) -> Outcome<Exit
     match released {
         Ok(true) => {}
         // The cluster has answered so late that the key may have expired after the command's end.
-        Ok(false) if has_ended_in_time && !lease.cannot_have_expired() => {}
+        Ok(false) if has_ended_in_time && !cannot_have_expired(&lease) => {}
         Ok(false) => {
-            return Err(lost(&lease.key, "its key had expired or changed when the command ended"));
+            return Err(lost(&key, "its key had expired or changed when the command ended"));
         }
         Err(error) => output
             .remark(&format!("kv: cannot release the lock {name}, so it will expire: {error}")),
@@ -127,122 +132,97 @@ fn die_on_panic() {
 /// Returns when the caller has been killed.
 async fn end_of(caller: Pid) {
     while getppid() == Some(caller) {
-        sleep(POLL / 4).await;
+        sleep(LEASE_POLL / 4).await;
     }
 }
 
 /// Also returns the signals that have arrived since the lease was taken.
 async fn take_lease(
+    key: &Key,
     options: &LockArguments,
     caller: Pid,
     output: Output,
 ) -> Outcome<(Lease, Relay)> {
-    let key = args::key(options.name.clone(), false)?;
     let client = connect(&options.connection, output).await?;
     check_consensus(&client, &options.bucket)?;
-    let versioning = client.topology().buckets.get(&options.bucket).map(|it| it.versioning());
-    check_versioning(&options.bucket, versioning)?;
-    let (system, unique) = (rustix::system::uname(), rand::random::<u64>());
-    let holder = format!(
-        "process {} on {} ({unique:016x})",
-        caller.as_raw_pid(),
-        system.nodename().to_string_lossy()
-    );
-    let bucket = client.bucket_named(options.bucket.clone());
-    let mut lease = Lease::new(bucket, key, holder.into(), options.ttl, options.connection.timeout);
+    let mut request = lease_request(&client, key, options, caller, output);
     let mut relay = Relay::watch()?;
-    let mut fatal_signal = None;
-    let writing = Arc::clone(&lease.writing);
-    let interruption = async {
-        fatal_signal = Some(relay.next_fatal().await);
-        // The release must not overtake the write that takes the lease.
-        timeout(RELEASE_PATIENCE, writing.lock()).await.is_err()
+    let interrupted_or_failed = tokio::select! {
+        signal = relay.next_fatal() => Ok(signal),
+        acquired = request.acquire() => match acquired {
+            Ok(lease) => return Ok((lease, relay)),
+            Err(error) => Err(not_taken(&client, key, &options.bucket, error)),
+        },
     };
-    let (acquired, is_write_pending) = tokio::select! {
-        acquired = acquire(&mut lease, &client, options, output) => (acquired, false),
-        is_write_pending = interruption => (Ok(()), is_write_pending),
-    };
-    if fatal_signal.is_some() || acquired.is_err() {
-        abandon(&lease, is_write_pending, output).await;
-    }
-    match fatal_signal {
-        Some(signal) => die_of(signal.as_raw()),
-        None => acquired.map(|()| (lease, relay)),
-    }
-}
-
-fn check_versioning(bucket: &BucketName, versioning: Option<Versioning>) -> Outcome<()> {
-    if versioning != Some(Versioning::Enabled) {
-        return Ok(());
-    }
-    let message =
-        format!("{bucket} has versioning, so a lock would soon reach the limit of versions");
-    Err(Failure::usage(message).advise("Use another bucket for locks."))
-}
-
-/// Releases a lease that an unanswered write may have taken.
-async fn abandon(lease: &Lease, is_write_pending: bool, output: Output) {
-    if !lease.may_be_taken {
-        return;
-    }
-    let is_released = match timeout(RELEASE_PATIENCE, lease.release()).await {
-        Ok(Ok(was_held)) => was_held || !is_write_pending,
-        _ => false,
-    };
-    if !is_released {
-        let name = key_text(&lease.key);
+    if !request.abandon(RELEASE_PATIENCE).await {
+        let name = key_text(key);
         output.warn(&format!(
             "the lock {name} may have been taken, and then stays held until it expires."
         ));
     }
+    die_of(interrupted_or_failed?.as_raw())
 }
 
-/// Waits for the lease. An outage ends the wait only if the cluster was unavailable from the start.
-async fn acquire(
-    lease: &mut Lease,
+fn lease_request(
     client: &Client,
+    key: &Key,
     options: &LockArguments,
+    caller: Pid,
     output: Output,
-) -> Outcome<()> {
-    let (begun, name, mut is_waiting) = (Instant::now(), key_text(&lease.key), false);
-    loop {
-        let taken = lease.take().await;
-        let is_over = options.no_wait || options.wait.is_some_and(|wait| begun.elapsed() >= wait);
-        match taken {
-            // The bucket may have got versioning during the wait.
-            Ok(None) => return check_versioning(&options.bucket, lease.versioning),
-            Ok(Some(holder)) => {
-                let holder = bytes_text(&holder[..holder.len().min(200)]);
-                let held = format!("the lock {name} is held by {holder}");
-                if is_over {
-                    return Err(Failure::new(ExitCode::Conflict, held).detail("holder", holder));
-                }
-                if !std::mem::replace(&mut is_waiting, true) && !output.is_json() {
-                    output.remark(&format!("kv: waiting: {held}"));
-                }
-            }
-            Err(error) if error.is_permanent() => return Err(not_taken(lease, client, &error)),
-            Err(error) => match error.class() {
-                ErrorClass::Unknown if !is_over => {}
-                ErrorClass::Unavailable if !is_over && is_waiting => {}
-                _ => return Err(not_taken(lease, client, &error)),
-            },
+) -> LeaseRequest {
+    let system = rustix::system::uname();
+    let holder =
+        format!("process {} on {}", caller.as_raw_pid(), system.nodename().to_string_lossy());
+    let name = key_text(key);
+    let announce = move |holder: &[u8]| {
+        if !output.is_json() {
+            output.remark(&format!(
+                "kv: waiting: the lock {name} is held by {}",
+                holder_text(holder)
+            ));
         }
-        sleep(POLL.mul_f64(0.5 + rand::random::<f64>())).await;
+    };
+    let request = client.bucket_named(options.bucket.clone()).lease(key.to_bytes());
+    let request = request.ttl(options.ttl).holder(&holder).on_wait(announce);
+    match options.wait {
+        Some(wait) => request.wait(wait),
+        None if options.no_wait => request.wait(Duration::ZERO),
+        None => request,
     }
 }
 
-fn not_taken(lease: &Lease, client: &Client, error: &OperationError) -> Failure {
-    let (doing, bucket) = (format!("take the lock {}", key_text(&lease.key)), lease.bucket.name());
-    match error.kind {
-        ErrorKind::Answered { error: RequestError::NoSuchBucket, .. } => {
-            Failure::new(ExitCode::NotFound, format!("cannot {doing}: there is no bucket {bucket}"))
-                .advise(format!("Create it with: kv bucket create {bucket} --rule consensus"))
+fn holder_text(holder: &[u8]) -> String {
+    bytes_text(&holder[..holder.len().min(200)])
+}
+
+fn not_taken(client: &Client, key: &Key, bucket: &BucketName, error: LeaseError) -> Failure {
+    let name = key_text(key);
+    let doing = format!("take the lock {name}");
+    match error {
+        LeaseError::Held(holder) => {
+            let holder = holder_text(&holder);
+            let message = format!("the lock {name} is held by {holder}");
+            Failure::new(ExitCode::Conflict, message).detail("holder", holder)
         }
-        _ if error.is_not_applied() => explain::read(&doing, error, &client.topology()),
-        _ => {
-            Failure::unavailable(format!("cannot {doing}: too few of its owners answered in time"))
+        // The rule was checked before.
+        LeaseError::Bucket => {
+            let message = format!(
+                "{bucket} has versioning, so a lock would soon reach the limit of versions"
+            );
+            Failure::usage(message).advise("Use another bucket for locks.")
         }
+        LeaseError::Operation(error) => match error.kind {
+            ErrorKind::Answered { error: RequestError::NoSuchBucket, .. } => Failure::new(
+                ExitCode::NotFound,
+                format!("cannot {doing}: there is no bucket {bucket}"),
+            )
+            .advise(format!("Create it with: kv bucket create {bucket} --rule consensus")),
+            _ if error.is_not_applied() => explain::read(&doing, &error, &client.topology()),
+            _ => Failure::unavailable(format!(
+                "cannot {doing}: too few of its owners answered in time"
+            )),
+        },
+        error => Failure::usage(format!("cannot {doing}: {error}")),
     }
 }
 
@@ -255,28 +235,26 @@ struct Ended {
 
 /// Runs the command while the lease lasts.
 async fn supervise(
-    lease: &mut Lease,
+    lease: &Lease,
+    key: &Key,
     relay: Relay,
-    command: &[OsString],
+    options: &LockArguments,
     caller: Pid,
     output: Output,
 ) -> Outcome<Ended> {
-    if !lease.has_time_left() {
-        return Err(lost(&lease.key, "this process was held up, so the command was not started"));
+    if lease.loss().is_some() {
+        return Err(lost(key, "this process was held up, so the command was not started"));
     }
     caller::continue_at_exit(caller);
-    let (key, token) = (lease.key.clone(), lease.revision);
-    let mut last_seen = Vec::new();
-    let mut renewals = Box::pin(keep_lease(lease, &mut last_seen));
     let interruption = async |relay: &mut Relay| {
         tokio::select! {
-            reason = renewals.as_mut() => {
-                Err(lost(&key, &format!("{reason}; the command was stopped while it started")))
+            reason = lease.lost() => {
+                Err(lost(key, &format!("{reason}; the command was stopped while it started")))
             }
             code = end_of_slow_start(caller, relay) => Ok(Ended { code, has_ended_leftovers: false }),
         }
     };
-    let mut job = match Job::start(command, token, relay, interruption).await? {
+    let mut job = match Job::start(&options.command, lease.token(), relay, interruption).await? {
         Start::Running(job) => job,
         Start::Interrupted(ended) => return ended,
     };
@@ -297,17 +275,21 @@ async fn supervise(
         }
         Ended { code, has_ended_leftovers: job.has_ended_leftovers && survivors.is_empty() }
     };
+    let mut last_seen = Vec::new();
     let reason = tokio::select! {
         biased;
-        reason = renewals => reason,
+        reason = lease.lost() => reason,
+        never = follow_processes(lease, options.ttl, &mut last_seen) => never,
         ended = ended => return Ok(ended),
     };
-    let survivors = job.stop(lease.grace(), last_seen).await;
+    let until_kill = options.ttl.mul_f64(KILL_AT).saturating_sub(lease.age());
+    let grace = until_kill.min(options.ttl.mul_f64(KILL_AT - Lease::LOST_AT));
+    let survivors = job.stop(grace, last_seen).await;
     if survivors.is_empty() {
-        return Err(lost(&lease.key, &format!("{reason}; the command was stopped")));
+        return Err(lost(key, &format!("{reason}; the command was stopped")));
     }
     let ids = ids_text(&survivors);
-    Err(lost(&lease.key, &format!("{reason}; the command could NOT be stopped"))
+    Err(lost(key, &format!("{reason}; the command could NOT be stopped"))
         .advise(format!("These processes still run, perhaps as another user: {ids}. Stop them.")))
 }
 
@@ -321,32 +303,25 @@ async fn end_of_slow_start(caller: Pid, relay: &mut Relay) -> i32 {
     }
 }
 
-/// Renews the lease for as long as that works. Returns why it is lost.
-///
 /// A scan for the command's processes may take longer than the lease's last moments. So `last_seen` follows them while a renewal is late.
-async fn keep_lease(lease: &mut Lease, last_seen: &mut Vec<Pid>) -> &'static str {
+async fn follow_processes(lease: &Lease, ttl: Duration, last_seen: &mut Vec<Pid>) -> ! {
+    let late = ttl.mul_f64(Lease::RENEW_AT) + LEASE_POLL;
     loop {
-        lease.await_renewal_time().await;
-        let follow = async {
-            loop {
-                sleep(POLL).await;
-                *last_seen = processes::descendants(&BTreeSet::new()).await;
+        match late.checked_sub(lease.age()) {
+            Some(left) => {
+                last_seen.clear();
+                sleep(left.min(LEASE_POLL)).await;
             }
-        };
-        let renewed = tokio::select! {
-            biased;
-            renewed = lease.renew_in_time() => renewed,
-            never = follow => never,
-        };
-        if let Err(reason) = renewed {
-            return reason;
+            None => {
+                *last_seen = processes::descendants(&BTreeSet::new()).await;
+                sleep(LEASE_POLL).await;
+            }
         }
-        last_seen.clear();
     }
 }
 
 fn with_renewal_error(failure: Failure, lease: &Lease) -> Failure {
-    let Some(error) = &lease.renewal_error else { return failure };
+    let Some(error) = lease.renewal_error() else { return failure };
     let failure = failure.advise(format!("The last renewal failed: {error}"));
     match &error.kind {
         ErrorKind::NoNode(causes) => failure.advise_all(explain::unreached(causes)),

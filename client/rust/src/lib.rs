@@ -26,9 +26,9 @@
 //!
 //! Values over 1 MiB can be streamed in both directions: see [`large`].
 //!
-//! Code map: the public API is in [`bucket`], [`consensus`], [`versions`], [`large`], [`merged`] (CRDTs), [`pages`], [`session`] and
-//! [`admin`]. `call` handles retries and hedging, `client` routes by the topology, `nodes` is the connection pool,
-//! `connection` pipelines requests, and `transport` opens streams.
+//! Code map: the public API is in [`bucket`], [`consensus`], [`lease`], [`versions`], [`large`], [`merged`] (CRDTs), [`pages`],
+//! [`session`] and [`admin`]. `call` handles retries and hedging, `client` routes by the topology, `nodes` is the connection
+//! pool, `connection` pipelines requests, and `transport` opens streams.
 #![allow(clippy::disallowed_methods)] // A client has deadlines and starts tasks. The simulator does not use it.
 
 pub mod admin;
@@ -48,6 +48,7 @@ mod fuzz;
 mod grouping;
 mod identity;
 pub mod large;
+pub mod lease;
 pub mod limits;
 pub mod merged;
 mod nodes;

@@ -1,5 +1,6 @@
 //! The client's size limits and timeouts, each with its reason.
 
+use std::ops::RangeInclusive;
 use std::time::Duration;
 
 /// The default limit on requests in flight per connection, equal to the node's own. Further requests wait, within their deadlines.
@@ -178,3 +179,13 @@ pub const SINGLE_READS: usize = 16;
 
 /// How long to wait for the answer of a member that may be cut off from the others.
 pub const CUT_OFF_PATIENCE: Duration = Duration::from_secs(2);
+
+/// The default time to live of a lease: short enough for a failover, and long enough to outlast one of the cluster.
+pub const LEASE_TTL: Duration = Duration::from_secs(15);
+
+/// The times to live that a lease may have. A shorter one would be lost in an ordinary pause, and a longer one would block its successor.
+pub const LEASE_TTL_RANGE: RangeInclusive<Duration> =
+    Duration::from_secs(1)..=Duration::from_hours(24);
+
+/// The mean pause between attempts to take or renew a lease.
+pub const LEASE_POLL: Duration = Duration::from_millis(200);
