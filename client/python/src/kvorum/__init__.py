@@ -14,9 +14,18 @@ See :mod:`kvorum.aio` for the asyncio API, :mod:`kvorum.errors` for exceptions, 
 
 from kvorum import aio, errors
 from kvorum.aio import put_item
-from kvorum.client import Bucket, Client, Watch, connect
+from kvorum.client import Bucket, Client, Lease, Watch, connect
 from kvorum.endpoint import Endpoint, Identity
-from kvorum.errors import ConditionFailed, ConnectError, KvorumError, NoAnswer, ProtocolError, RequestError
+from kvorum.errors import (
+    ConditionFailed,
+    ConnectError,
+    KvorumError,
+    LeaseHeld,
+    LeaseLost,
+    NoAnswer,
+    ProtocolError,
+    RequestError,
+)
 from kvorum.messages import (
     ADMIN,
     READ,
@@ -85,6 +94,9 @@ __all__ = [
     "JoinedField",
     "KeyVersion",
     "KvorumError",
+    "Lease",
+    "LeaseHeld",
+    "LeaseLost",
     "ListDone",
     "ListItem",
     "ListedToken",

@@ -32,6 +32,8 @@ from kvorum.consensus import Updater, send_retiming
 from kvorum.data import Data, returned, sent
 from kvorum.endpoint import Endpoint, Identity, bare
 from kvorum.errors import ConnectError, LargeValue, Limit, RequestError, TooLarge
+from kvorum.lease import TTL_S
+from kvorum.lease import Lease as Lease
 from kvorum.messages import draw_operation
 from kvorum.routing import Topology
 from kvorum.session import Session
@@ -775,6 +777,17 @@ class Bucket(Generic[Data]):
         :param state: skip the keys that are unchanged since :meth:`Watch.state` returned this, however long ago.
         """
         return Watch(Feed(Bucket(self._core, self.name), sent(prefix, self.text), state), self.text)
+
+    async def acquire(self, key: Data, *, ttl: float = TTL_S, wait: float | None = None) -> Lease:
+        """Takes the lease on a key of a ``consensus`` bucket without versioning, and renews it in the background.
+
+        :param ttl: how many seconds the lease outlasts a holder that has died; at least 1.
+        :param wait: how many seconds to wait while the lease is held. ``None`` waits without a limit.
+        :raises LeaseHeld: if it is still held after that time.
+        """
+        lease = Lease(Bucket(self._core, self.name), check_key(key, self.text), ttl)
+        await lease._acquire(wait)
+        return lease
 
     async def put_batch(
         self,

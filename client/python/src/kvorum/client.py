@@ -26,6 +26,7 @@ from kvorum.data import Data
 from kvorum.download import File
 from kvorum.endpoint import Endpoint, Identity
 from kvorum.errors import ConnectError, KvorumError
+from kvorum.lease import TTL_S
 from kvorum.processes import Inherited, leave_to_parent
 from kvorum.routing import Topology
 from kvorum.watch import WatchEvent
@@ -315,6 +316,41 @@ class Bucket(_Blocking[aio.Bucket[Data]], Generic[Data]):
     def watch(self, prefix: Data | Literal[b""] = b"", state: bytes | None = None) -> Watch[Data]:
         """Watches the keys that begin with ``prefix``: see :meth:`kvorum.aio.Bucket.watch`."""
         return Watch(self._background, self._client.watch(prefix, state))
+
+    def acquire(self, key: Data, *, ttl: float = TTL_S, wait: float | None = None) -> Lease:
+        """Takes a lease, which the client's thread renews: see :meth:`kvorum.aio.Bucket.acquire`."""
+        return Lease(self._background, self._background.run(self._client.acquire(key, ttl=ttl, wait=wait)))
+
+
+class Lease(_Blocking[aio.Lease]):
+    """The blocking form of :class:`kvorum.aio.Lease`. Any thread may use it."""
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        self._background.run(self._client.__aexit__(kind, error, trace))
+
+    @property
+    def token(self) -> int:
+        """The fencing token, which is higher for each new holder of the key."""
+        return self._client.token
+
+    @property
+    def is_held(self) -> bool:
+        """Whether the lease is neither lost nor released."""
+        return self._client.is_held
+
+    def lost(self, timeout: float | None = None) -> str | None:
+        """Waits until the lease is lost or released, and returns the reason. Returns ``None`` after ``timeout`` seconds."""
+        if self.is_held:
+            with contextlib.suppress(TimeoutError):
+                self._background.run(asyncio.wait_for(self._client.lost(), timeout))
+        return self._client._loss
+
+    release = _blocking(aio.Lease.release)
 
 
 class Watch(_Blocking[aio.Watch[Data]], Generic[Data]):

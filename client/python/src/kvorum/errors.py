@@ -221,6 +221,24 @@ class NoAnswer(KvorumError):
         return Retry(refresh=True)
 
 
+class LeaseHeld(KvorumError):
+    """Another holder has the lease."""
+
+    def __init__(self, holder: bytes) -> None:
+        super().__init__(holder)
+        self.holder = holder
+        """The value of the lease's key, which describes the holder."""
+
+    def __str__(self) -> str:
+        return f"the lease is held by {self.holder[:200].decode(errors='replace')}"
+
+
+class LeaseLost(KvorumError):
+    """A lease was lost before the end of its ``with`` block, so another holder may have worked at the same time."""
+
+    not_applied = False
+
+
 class RequestError(KvorumError):
     """An error that a node sent."""
 
