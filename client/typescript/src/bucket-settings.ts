@@ -1,0 +1,76 @@
+// The settings of a bucket, as in section 11 of the specification.
+
+import { checkFlag, checkInteger, optionalU64, toQuorum } from "./arguments.ts";
+import { ArgumentError } from "./errors.ts";
+import type { CallOptions } from "./options.ts";
+import type * as wire from "./wire/messages.ts";
+
+const RULES = {
+  siblings: "Siblings",
+  counter: "Counter",
+  set: "Set",
+  map: "Map",
+  "lossy-lww": "LossyLww",
+  register: "Register",
+  consensus: "Consensus",
+} as const;
+
+/** How a bucket merges concurrent writes. */
+export type MergeRule = keyof typeof RULES;
+
+export interface CreateBucketOptions extends CallOptions {
+  /** The default is `"siblings"`. It cannot be changed later. */
+  rule?: MergeRule | undefined;
+  /** The replication factor: 1 to 5. The default is 3. It cannot be changed later. */
+  n?: number | undefined;
+  /** The default read quorum. Without it, reads use a majority. */
+  r?: number | undefined;
+  /** The default write quorum. Without it, writes use a majority. */
+  w?: number | undefined;
+  /** The default time to live of values. */
+  ttlMs?: number | bigint | undefined;
+  /** Keeps the old versions of each key. It needs the rule `"consensus"`. */
+  versioning?: boolean | undefined;
+}
+
+export interface BucketSettings {
+  name: string;
+  rule: MergeRule;
+  n: number;
+  /** Null means a majority. */
+  r: number | null;
+  w: number | null;
+  ttlMs: bigint | null;
+  versioning: "off" | "enabled" | "suspended";
+}
+
+/** The replication class of three copies. Every other class has the number of its copies. */
+const DEFAULT_CLASS = 0;
+
+/** @internal */
+export function toSettings({ rule = "siblings", n = 3, r, w, ttlMs, versioning }: CreateBucketOptions): wire.Settings {
+  if (!Object.hasOwn(RULES, rule)) throw new ArgumentError(`rule must be one of ${Object.keys(RULES).join(", ")}.`);
+  return {
+    class: checkInteger(n, "n", 1, 5) === 3 ? DEFAULT_CLASS : n,
+    rule: RULES[rule],
+    r: toQuorum(r, "r"),
+    w: toQuorum(w, "w"),
+    ttlMs: optionalU64(ttlMs, "ttlMs") || null,
+    state: checkFlag(versioning, "versioning") ? { versioning: "Enabled", createdMs: 0n, isDeleted: false } : null,
+    revision: null,
+    inlineBytes: null,
+  };
+}
+
+/** @internal */
+export function toBucketSettings({ name, settings }: wire.Bucket): BucketSettings {
+  return {
+    name,
+    rule: (Object.keys(RULES) as MergeRule[]).find((rule) => RULES[rule] === settings.rule) ?? "siblings",
+    n: settings.class === DEFAULT_CLASS ? 3 : settings.class,
+    r: settings.r,
+    w: settings.w,
+    ttlMs: settings.ttlMs,
+    versioning: ({ Off: "off", Enabled: "enabled", Suspended: "suspended" } as const)[settings.state?.versioning ?? "Off"],
+  };
+}

@@ -1,0 +1,119 @@
+// One connection for each node, opened when it is first needed. A node that cannot be reached is skipped for a moment.
+
+import { parseEndpoint } from "../config/endpoint.ts";
+import { ConnectionError } from "../errors.ts";
+import { type Connection, SILENCE_MS } from "../transport/connection.ts";
+import { type Credentials, dial } from "../transport/dial.ts";
+import { within } from "../waiting.ts";
+import type { Node } from "../wire/messages.ts";
+
+/** How long an unreachable or silent node is skipped. */
+const REST_MS = 500;
+
+/** How long a request waits to reconnect to such a node. A slower connection completes in the background. */
+const SECOND_LOOK_MS = 50;
+
+interface Link {
+  connection: Connection | undefined;
+  opening: Promise<Connection | ConnectionError> | undefined;
+  /** Why the node could not be used the last time. */
+  failure: ConnectionError | undefined;
+  restsUntil: number;
+}
+
+export class Pool {
+  readonly #links = new Map<string, Link>();
+  readonly #retired = new Set<Connection>();
+  readonly #closing = new AbortController();
+  readonly #credentials: Credentials;
+  /** Members must belong to the same cluster as the endpoint that named them, and use the same transport. */
+  #model = { cluster: "", isPlain: false };
+
+  constructor(credentials: Credentials) {
+    this.#credentials = credentials;
+  }
+
+  /** Aborted when the pool is closed. */
+  get closed(): AbortSignal {
+    return this.#closing.signal;
+  }
+
+  /** Takes over a connection to an endpoint. Returns the node's connection, which may be an older one with requests in flight. */
+  adopt(connection: Connection): Connection {
+    const existing = this.ready(connection.node);
+    if (existing || this.closed.aborted) connection.close();
+    this.#model = { cluster: connection.cluster, isPlain: connection.isPlain };
+    const link = this.#link(connection.node);
+    link.connection = existing ?? connection;
+    link.failure = undefined;
+    return link.connection;
+  }
+
+  /** The open connection to a node, if there is one. */
+  ready(node: string): Connection | undefined {
+    const connection = this.#links.get(node)?.connection;
+    return connection?.isOpen ? connection : undefined;
+  }
+
+  /** Connects to a member. Unless the caller insists, this waits only briefly, because other nodes can coordinate too. */
+  async reach(member: Node, insists = false): Promise<Connection | ConnectionError> {
+    const link = this.#link(member.id);
+    if (link.connection?.isOpen) return link.connection;
+    const failure = insists ? undefined : link.failure;
+    if (failure && (link.opening || performance.now() < link.restsUntil)) return failure;
+    link.opening ??= this.#open(link, member).finally(() => (link.opening = undefined));
+    const opened = await (insists ? link.opening : within(failure ? SECOND_LOOK_MS : SILENCE_MS, link.opening));
+    return opened ?? (link.failure = failure ?? new ConnectionError(`${member.clientAddress}: connecting is taking too long`));
+  }
+
+  /** Closes a silent connection, which releases all requests that wait for it. */
+  abandon(silent: Connection): void {
+    const link = this.#links.get(silent.node);
+    if (link?.connection === silent) this.#rest(link, new ConnectionError(`${silent.node}: the node has stopped responding`));
+    silent.close();
+  }
+
+  /** Closes the connections to former members, once their requests are answered. */
+  keepOnly(isMember: (node: string) => boolean): void {
+    for (const [node, { connection, opening }] of this.#links) {
+      if (isMember(node) || opening) continue;
+      this.#links.delete(node);
+      if (connection) this.#retired.add(connection);
+    }
+    for (const connection of this.#retired) {
+      connection.retire();
+      if (!connection.isOpen) this.#retired.delete(connection);
+    }
+  }
+
+  close(): void {
+    this.#closing.abort();
+    for (const { connection } of this.#links.values()) connection?.close();
+    for (const connection of this.#retired) connection.close();
+  }
+
+  async #open(link: Link, { id, clientAddress }: Node): Promise<Connection | ConnectionError> {
+    try {
+      const transport = this.#model.isPlain ? "plain" : "tls";
+      const connection = await dial({ ...parseEndpoint(clientAddress), node: id, transport }, this.#credentials, this.closed);
+      if (connection.cluster === this.#model.cluster) return this.adopt(connection);
+      connection.close();
+      throw new ConnectionError(`${clientAddress}: the node belongs to the cluster ${connection.cluster}`);
+    } catch (error) {
+      const failure = error instanceof ConnectionError ? error : new ConnectionError((error as Error).message);
+      // An endpoint may have led to the same node meanwhile.
+      return this.ready(id) ?? this.#rest(link, failure);
+    }
+  }
+
+  #rest(link: Link, failure: ConnectionError): ConnectionError {
+    link.connection = undefined;
+    link.failure = failure;
+    link.restsUntil = performance.now() + REST_MS;
+    return failure;
+  }
+
+  #link(node: string): Link {
+    return this.#links.getOrInsertComputed(node, () => ({ connection: undefined, opening: undefined, failure: undefined, restsUntil: 0 }));
+  }
+}

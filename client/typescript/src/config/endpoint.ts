@@ -1,0 +1,52 @@
+// Endpoints, as in docs/use/clients.md: [quic://|tls://|plain://][ID@]HOST:PORT.
+
+import { BlockList, isIP, isIPv6 } from "node:net";
+import { ArgumentError } from "../errors.ts";
+import { bare, redacted } from "./text.ts";
+
+export interface Endpoint {
+  host: string;
+  port: number;
+  /** The id of the only node that may answer. */
+  node: string | undefined;
+  /** Undefined means TLS, but plaintext first on loopback. */
+  transport: "plain" | "tls" | undefined;
+}
+
+const LOOPBACK = new BlockList();
+LOOPBACK.addSubnet("127.0.0.0", 8);
+LOOPBACK.addAddress("::1", "ipv6");
+
+export function isLoopback(host: string): boolean {
+  return isIP(host) === 0 ? host === "localhost" : LOOPBACK.check(host, isIPv6(host) ? "ipv6" : "ipv4");
+}
+
+export function parseEndpoint(text: string): Endpoint {
+  const [, scheme, id, address = ""] = /^(?:([^:@]*):\/\/)?(?:(.*)@)?(.*?)\/?$/s.exec(bare(text).toLowerCase()) ?? [];
+  const [, host = "", port = ""] = /^(.*):(\d{1,5})$/.exec(address) ?? [];
+  // The text before the @ may be a password.
+  const invalid = (rule: string) => new ArgumentError(`The endpoint "${redacted(address)}" is invalid: ${rule}.`);
+  if (scheme !== undefined && !["plain", "tls", "quic"].includes(scheme)) throw invalid("the scheme must be tls://, plain:// or none");
+  if (Number(port) < 1 || Number(port) > 65_535) throw invalid("it must end in a colon and a port from 1 to 65535");
+  if (id !== undefined && !/^[0-9a-f]{32}$/.test(id)) throw invalid("the text before the @ must be a node id of 32 hex digits");
+  const bracketed = /^\[(.*)\]$/.exec(host)?.[1];
+  if (bracketed === undefined ? !/^[\p{L}\p{N}._-]+$/u.test(host) : !isIPv6(bracketed)) {
+    throw invalid("the host must be a name, an IPv4 address, or an IPv6 address in brackets");
+  }
+  const transport = scheme === "plain" ? "plain" : (scheme ?? id) === undefined ? undefined : "tls";
+  return { host: bracketed ?? host, port: Number(port), node: id, transport };
+}
+
+/** Parses endpoints that are separated by commas or blanks. */
+export function parseEndpoints(text: string): Endpoint[] {
+  const words = text.split(/[,\s"']+/).filter((word) => word !== "");
+  return words.map(parseEndpoint);
+}
+
+export function addressOf({ host, port }: Endpoint): string {
+  return `${host.includes(":") ? `[${host}]` : host}:${port}`;
+}
+
+export function isSameEndpoint(one: Endpoint, other: Endpoint): boolean {
+  return addressOf(one) === addressOf(other) && one.node === other.node;
+}

@@ -1,0 +1,92 @@
+// The config file that `kv cluster init` writes for clients, and the members that `kv` remembers beside it.
+
+import { existsSync } from "node:fs";
+import { realpath } from "node:fs/promises";
+import { dirname, isAbsolute, join, resolve } from "node:path";
+import { parse, TomlError } from "smol-toml";
+import { ArgumentError } from "../errors.ts";
+import { type Endpoint, isSameEndpoint, parseEndpoint } from "./endpoint.ts";
+import { Identity, type Pem } from "./identity.ts";
+import { readText, redacted } from "./text.ts";
+
+export interface ConfigFile {
+  path: string;
+  cluster: string | undefined;
+  endpoints: Endpoint[];
+  identity: Identity | undefined;
+  tokenFile: string | undefined;
+}
+
+const SETTINGS = ["cluster", "endpoints", "ca", "certificate", "key", "revoked", "token_file"];
+
+/** The path of the user's config file, if there is one. Relative paths in these variables do not count. */
+export function defaultConfigPath({ XDG_CONFIG_HOME = "", HOME = "" }: NodeJS.ProcessEnv): string | undefined {
+  const directory = [XDG_CONFIG_HOME, join(HOME, ".config")].find((each) => isAbsolute(each));
+  const path = directory && join(directory, "kvorum", "config.toml");
+  return path !== undefined && existsSync(path) ? path : undefined;
+}
+
+async function readToml(path: string): Promise<Record<string, unknown>> {
+  const text = await readText(path);
+  try {
+    return parse(text);
+  } catch (error) {
+    // The parser's message quotes the line, which may hold a secret.
+    throw new ArgumentError(`${path} is not valid TOML${error instanceof TomlError ? `: see line ${error.line}` : ""}.`);
+  }
+}
+
+function endpointsIn(list: unknown, path: string): Endpoint[] {
+  if (!Array.isArray(list)) throw new ArgumentError(`${path}: endpoints must be a list, such as ["HOST:PORT"].`);
+  try {
+    return list.map((each) => parseEndpoint(String(each)));
+  } catch (error) {
+    throw new ArgumentError(`${path}: ${(error as Error).message}`);
+  }
+}
+
+export async function readConfigFile(path: string): Promise<ConfigFile> {
+  const table = await readToml(path);
+  const unknown = Object.keys(table).find((name) => !SETTINGS.includes(name));
+  if (unknown !== undefined) {
+    throw new ArgumentError(`${path}: there is no setting "${redacted(unknown)}". The settings are ${SETTINGS.join(", ")}.`);
+  }
+  const text = (name: string) => {
+    const value = table[name];
+    if (value === undefined || typeof value === "string") return value;
+    throw new ArgumentError(`${path}: ${name} must be text in quotes.`);
+  };
+  const file = (name: string) => {
+    const relative = text(name);
+    return relative === undefined ? undefined : resolve(dirname(path), relative);
+  };
+  const pem = async (name: string): Promise<Pem | undefined> => {
+    const origin = file(name);
+    return origin === undefined ? undefined : { origin, text: await readText(origin) };
+  };
+  const [ca, cert, key, crl] = await Promise.all(["ca", "certificate", "key", "revoked"].map(pem));
+  if (!ca && (cert ?? key ?? crl)) throw new ArgumentError(`${path}: certificate, key and revoked need the setting ca.`);
+  if (!cert !== !key) throw new ArgumentError(`${path}: certificate and key belong together. Give both, or neither.`);
+  return {
+    path,
+    cluster: text("cluster"),
+    endpoints: endpointsIn(table.endpoints ?? [], path),
+    identity: ca && new Identity({ ca, cert, key, crl }),
+    tokenFile: file("token_file"),
+  };
+}
+
+/** The other members that `kv` has saved for this file, unless its endpoints were edited since. */
+export async function rememberedMembers({ path, endpoints, identity }: ConfigFile): Promise<Endpoint[]> {
+  if (identity === undefined) return [];
+  const isConfigured = (endpoint: Endpoint) => endpoints.some((each) => isSameEndpoint(each, endpoint));
+  try {
+    const saved = await readToml(`${await realpath(path)}.members`);
+    const configured = endpointsIn(saved.configured, path);
+    if (configured.length !== endpoints.length || !configured.every(isConfigured)) return [];
+    return endpointsIn(saved.members, path).filter((each) => each.node !== undefined && each.transport === "tls" && !isConfigured(each));
+  } catch {
+    // The file is only a cache.
+    return [];
+  }
+}

@@ -1,0 +1,121 @@
+// Finds the cluster as `kv` does: in the options, else in KVORUM_ENDPOINTS, else in the config file, else at the ports of `kv dev`.
+//
+// Only the first source with endpoints is used. Mixing them would let a forgotten config file send a test's writes to production.
+
+import { checkTimeout } from "../arguments.ts";
+import { ArgumentError } from "../errors.ts";
+import { addressOf, type Endpoint, isLoopback, isSameEndpoint, parseEndpoints } from "./endpoint.ts";
+import { type ConfigFile, defaultConfigPath, readConfigFile, rememberedMembers } from "./file.ts";
+import { Identity, type Pem } from "./identity.ts";
+import { bare, decodeText, readText } from "./text.ts";
+
+/** PEM texts, as in `node:tls`. `kv cluster init` writes the files into the directory `client`. */
+export interface TlsOptions {
+  /** The cluster's certificate authority, `authority.pem`. No other root is trusted. */
+  ca: string | Uint8Array;
+  /** The client's certificate, `client.pem`. A client with a token needs none. */
+  cert?: string | Uint8Array | undefined;
+  /** Its private key, `client.key`. */
+  key?: string | Uint8Array | undefined;
+  /** The authority's revocation list, `revoked.pem`. Nodes on it are refused. */
+  crl?: string | Uint8Array | undefined;
+}
+
+export interface ConnectOptions {
+  /** `[ID@]HOST:PORT` of one or more nodes. Without endpoints, the client reads the environment and the config file, as `kv` does. */
+  endpoints?: string | readonly string[] | undefined;
+  /** The path of a config file, in place of `~/.config/kvorum/config.toml`. It applies to every endpoint. */
+  configFile?: string | undefined;
+  /** Needed for every address that is not loopback, unless the config file names the certificates. */
+  tls?: TlsOptions | undefined;
+  /** An access token, as `kv auth create` prints it. */
+  token?: string | undefined;
+  /** The cluster's name. Nodes of other clusters are refused. */
+  cluster?: string | undefined;
+  /** The default time limit of a request, retries included: 1 to 60,000. The default is 10,000. */
+  timeoutMs?: number | undefined;
+  /** Aborts connecting. It has no effect afterwards. */
+  signal?: AbortSignal | undefined;
+}
+
+/** @internal */
+export interface Settings {
+  seeds: Endpoint[];
+  /** The source of the seeds, for error messages. */
+  origin: string;
+  identity: Identity | undefined;
+  token: string;
+  cluster: string | undefined;
+  timeoutMs: number;
+}
+
+const OPTIONS = ["endpoints", "configFile", "tls", "token", "cluster", "timeoutMs", "signal"];
+const DEV_ORIGIN = "the ports of kv dev";
+const DEV_ENDPOINTS = Array.from({ length: 10 }, (_, index) => `127.0.0.1:${7401 + 10 * index}`).join();
+
+function checkToken(text: unknown, origin: string): string {
+  const token = typeof text === "string" ? bare(text) : "";
+  if (/^kvorum_[0-9a-f]{16}_[0-9a-f]{64}$/.test(token)) return token;
+  throw new ArgumentError(`${origin} is not an access token as kv auth create prints it: kvorum_, 16 hex digits, _, 64 hex digits.`);
+}
+
+function identityOf(tls: TlsOptions): Identity {
+  const pem = (name: keyof TlsOptions): Pem | undefined => {
+    const [given, origin] = [tls[name], `tls.${name}`];
+    if (given === undefined) return undefined;
+    return { origin, text: given instanceof Uint8Array ? decodeText(given, origin) : String(given) };
+  };
+  const ca = pem("ca");
+  if (ca === undefined) throw new ArgumentError("tls.ca is missing. Pass the contents of the cluster's authority.pem.");
+  return new Identity({ ca, cert: pem("cert"), key: pem("key"), crl: pem("crl") });
+}
+
+async function findSeeds(options: ConnectOptions, variable: string, file: ConfigFile | undefined) {
+  if (options.endpoints !== undefined) return { seeds: parseEndpoints([options.endpoints].flat().join()), origin: "the options" };
+  if (variable !== "") return { seeds: parseEndpoints(variable), origin: "KVORUM_ENDPOINTS" };
+  if (file?.endpoints.length) return { seeds: [...file.endpoints, ...(await rememberedMembers(file))], origin: file.path };
+  return { seeds: parseEndpoints(DEV_ENDPOINTS), origin: DEV_ORIGIN };
+}
+
+/** Adds the node id that the file lists for the same address. */
+function completed(seed: Endpoint, file: ConfigFile | undefined): Endpoint {
+  if (seed.node !== undefined || seed.transport === "plain") return seed;
+  return file?.endpoints.find((listed) => listed.node !== undefined && addressOf(listed) === addressOf(seed)) ?? seed;
+}
+
+/** Whether a node may get the file's token: the file lists it, or its certificate is verified before anything is sent. */
+function isTrusted(seed: Endpoint, file: ConfigFile): boolean {
+  const isVerified = seed.transport === "tls" || (seed.transport === undefined && !isLoopback(seed.host));
+  return isVerified || file.endpoints.some((listed) => isSameEndpoint(listed, seed));
+}
+
+/** @internal */
+export async function resolveSettings(options: ConnectOptions, environment: NodeJS.ProcessEnv): Promise<Settings> {
+  const unknown = Object.keys(options).find((name) => !OPTIONS.includes(name));
+  if (unknown !== undefined) throw new ArgumentError(`connect() has no option "${unknown}". Its options are ${OPTIONS.join(", ")}.`);
+  // A program that names its endpoints does not depend on the environment.
+  const variables = options.endpoints === undefined ? environment : {};
+  const path = options.configFile ?? defaultConfigPath(variables);
+  const file = path === undefined ? undefined : await readConfigFile(path);
+  const found = await findSeeds(options, bare(variables.KVORUM_ENDPOINTS ?? ""), file);
+  const seeds = found.seeds.map((seed) => completed(seed, file));
+  if (seeds.length === 0) throw new ArgumentError(`There is no endpoint in ${found.origin}. Name a node as HOST:PORT.`);
+  const trusted = file && (options.configFile !== undefined || seeds.every((seed) => isTrusted(seed, file))) ? file : undefined;
+
+  let token = "";
+  if (options.token !== undefined) token = checkToken(options.token, "The option token");
+  else if (bare(variables.KVORUM_TOKEN ?? "") !== "") token = checkToken(variables.KVORUM_TOKEN, "KVORUM_TOKEN");
+  else if (trusted?.tokenFile !== undefined) token = checkToken(await readText(trusted.tokenFile), trusted.tokenFile);
+  // Any program might listen on a guessed port.
+  if (token !== "" && found.origin === DEV_ORIGIN) {
+    throw new ArgumentError("An access token needs an explicit endpoint. Pass one, or set KVORUM_ENDPOINTS.");
+  }
+  return {
+    seeds,
+    origin: found.origin,
+    identity: options.tls ? identityOf(options.tls) : file?.identity,
+    token,
+    cluster: options.cluster ?? trusted?.cluster,
+    timeoutMs: checkTimeout(options.timeoutMs ?? 10_000),
+  };
+}

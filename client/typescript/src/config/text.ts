@@ -1,0 +1,51 @@
+// Reads text however an editor or a deployment tool has saved it: see "File encodings" in docs/use/clients.md.
+
+import { createReadStream } from "node:fs";
+import { buffer } from "node:stream/consumers";
+import { ArgumentError } from "../errors.ts";
+
+const FILE_BYTES = 16 * 1024 * 1024;
+
+/** Removes blanks, a byte order mark and one pair of quotes around a text. */
+export function bare(text: string): string {
+  const trimmed = text.trim();
+  return /^(["']).*\1$/s.test(trimmed) ? trimmed.slice(1, -1).trim() : trimmed;
+}
+
+/** Decodes UTF-8, or UTF-16 with a byte order mark. */
+export function decodeText(bytes: Uint8Array, origin: string): string {
+  const mark = Buffer.from(bytes.subarray(0, 2)).toString("hex");
+  const encoding = { fffe: "utf-16le", feff: "utf-16be" }[mark] ?? "utf-8";
+  try {
+    return new TextDecoder(encoding, { fatal: true }).decode(bytes);
+  } catch {
+    throw new ArgumentError(`${origin} is not text. Save it as UTF-8.`);
+  }
+}
+
+export async function readText(path: string): Promise<string> {
+  let bytes: Buffer;
+  try {
+    bytes = await buffer(createReadStream(path, { end: FILE_BYTES }));
+  } catch (error) {
+    const { code = "unknown error" } = error as NodeJS.ErrnoException;
+    // A setting that names a file may hold the secret itself by mistake.
+    const shown = path.includes("PRIVATE KEY") ? "The key's file" : redacted(path);
+    throw new ArgumentError(`${shown} cannot be read (${code}). Check its path and permissions.`);
+  }
+  if (bytes.length > FILE_BYTES) throw new ArgumentError(`${path} is too large: the limit is 16 MiB.`);
+  return decodeText(bytes, path);
+}
+
+/** Hides anything that looks like an access token. */
+export function redacted(text: string): string {
+  return text.replace(/kvorum_[0-9a-f]{8}\w*/gi, "kvorum_...");
+}
+
+/** The contents of the PEM blocks whose label ends in `label`. They may be indented, quoted, or on one line. */
+export function pemBlocks(text: string, label: string): { label: string; der: Buffer }[] {
+  const blocks = text.matchAll(/-----BEGIN ([A-Z0-9 ]+)-----(.*?)-----END \1-----/gs);
+  return [...blocks]
+    .map(([, name = "", body = ""]) => ({ label: name, der: Buffer.from(body.replace(/\\[rn]|[^A-Za-z0-9+/]/g, ""), "base64") }))
+    .filter((block) => block.label.endsWith(label));
+}

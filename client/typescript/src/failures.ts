@@ -1,0 +1,188 @@
+// Turns the protocol's errors, from section 10 of the specification, into the classes and messages that callers see.
+
+import * as errors from "./errors.ts";
+import { AccessRefusalTags, ArgumentTags, ContextReasonTags, FailureTags, LimitTags } from "./wire/messages.ts";
+import type { Argument, Failure, Limit, OwnerFailure } from "./wire/messages.ts";
+
+/** Returns the name of a node. */
+export type NodeNames = (id: string) => string;
+
+const CLASSES: Partial<Record<Failure["kind"], typeof errors.RequestError>> = {
+  AppliedBelowW: errors.OutcomeUnknownError,
+  OutcomeUnknown: errors.OutcomeUnknownError,
+  EarlierAttemptUnknown: errors.OutcomeUnknownError,
+  Unavailable: errors.UnavailableError,
+  Overloaded: errors.UnavailableError,
+  DeadlineExceeded: errors.UnavailableError,
+  WrongLayout: errors.UnavailableError,
+  Moved: errors.UnavailableError,
+  Uncovered: errors.UnavailableError,
+  Stopping: errors.UnavailableError,
+  ClockSkew: errors.UnavailableError,
+  SessionUnmet: errors.UnavailableError,
+  StaleOperation: errors.UnavailableError,
+  InvalidArgument: errors.InvalidArgumentError,
+  TooLarge: errors.TooLargeError,
+  LargeValue: errors.LargeValueError,
+  NoSuchBucket: errors.NoSuchBucketError,
+  BucketExists: errors.BucketExistsError,
+  NoSuchVersion: errors.NoSuchVersionError,
+  Unauthenticated: errors.UnauthenticatedError,
+  Forbidden: errors.ForbiddenError,
+};
+
+const RETRY = "Repeat it with this error's operationId and retry: true.";
+
+const MESSAGES: Partial<Record<Failure["kind"], string>> = {
+  OutcomeUnknown: `The write may have been applied. ${RETRY}`,
+  NoSuchBucket: "The bucket does not exist. Create it with createBucket().",
+  BucketExists: "The bucket already exists.",
+  TooManySiblings: "The key has too many siblings. Merge them with merge().",
+  DeadlineExceeded: "The request timed out before anything was applied.",
+  WrongLayout: "The nodes disagree about the layout. Try again.",
+  Moved: "The data has moved to other nodes. Try again.",
+  Damaged: "The data is corrupt, and no intact copy is reachable.",
+  DiskFull: "The disks are full. Deletes still work.",
+  Stopping: "The node is shutting down. Try again.",
+  LargeValue: "The value is over 1 MiB. Read it with download(), or get it with allowLarge: true.",
+  NoSuchUpload: "The upload was aborted. Store the value again.",
+  PartsMissing: "Parts of the value have too few fragments. Store the value again.",
+  Replaced: "The value was replaced or deleted while it was read. Read the key again.",
+  MemoryFull: "The node has no memory for another key. Existing keys can still be written.",
+  StaleOperation: "The key has had too many newer writes, or this machine's clock is slow. Try again with a new operation id.",
+  NoSuchVersion: "The key has no version with this revision.",
+  TooManyVersions: "The key is at its limit of versions. Remove some with deleteVersion().",
+  NeedsUpload: "The key's versions fill its record. Store this value with put().",
+};
+
+const REMEDIES: Partial<Record<Argument, string>> = {
+  ReadQuorum: "r must be from 1 to the bucket's number of replicas",
+  WriteQuorum: "w must be from 1 to the bucket's number of replicas",
+  StrictWriteQuorum: "a strict write cannot use a lower w than the bucket's",
+  NothingToDelete: "the key has no value to delete",
+  Empty: "a batch, a page and a change each need at least one item",
+  Expired: "expiresAtMs is in the past",
+  Rule: "the call does not match the bucket's merge rule",
+  FieldKind: "the map's field has another type",
+  Field: "a field name is empty or appears twice",
+  Amount: "the counter would overflow 64 bits",
+  Session: "the session's token is invalid",
+  About: "the content type and tags may total 4,096 bytes, without control characters or empty names",
+  Copies: "a value over 1 MiB needs a bucket with at least 3 replicas",
+  Condition: "a condition needs a bucket with the rule consensus",
+  OperationTime: "use an id from createOperationId(), and check that the clock is not over a minute fast",
+  Majority: "a consensus bucket has at least 3 replicas and always uses a majority, so leave out r and w",
+  Versioning: "versions need a bucket with the rule consensus",
+};
+
+function listed(causes: OwnerFailure[], names: NodeNames): string {
+  return causes.length === 0 ? "" : ` (${causes.map(({ node, cause }) => `${names(node)}: ${cause}`).join(", ")})`;
+}
+
+function describe(failure: Failure, names: NodeNames): string {
+  switch (failure.kind) {
+    case "Unavailable":
+      return `Too few nodes are available: ${failure.got} of the ${failure.needed} needed${listed(failure.causes, names)}.`;
+    case "AppliedBelowW":
+      return `The write is stored on only ${failure.got} of the ${failure.needed} nodes needed${listed(failure.causes, names)}. ${RETRY}`;
+    case "EarlierAttemptUnknown":
+      return `An earlier attempt may have been applied. This one was refused: ${describe(failure.refusal, names)}`;
+    case "Overloaded":
+      return `The cluster is overloaded. Try again in ${failure.retryAfterMs} ms.`;
+    case "BadContext":
+      return `The context was refused (${failure.reason}). Read the key again, and use that context.`;
+    case "InvalidArgument":
+      return `The request is invalid: ${REMEDIES[failure.argument] ?? failure.argument}.`;
+    case "TooLarge":
+      return `The limit ${failure.what} is exceeded: ${failure.size}, but at most ${failure.limit} are allowed.`;
+    case "UnsupportedVersion":
+      return `The node speaks protocol versions ${failure.min} to ${failure.max}. Upgrade this client.`;
+    case "Uncovered":
+      return `The listing would have gaps: ${failure.partitions} partitions have too few reachable replicas.`;
+    case "Unauthenticated":
+      return `Authentication failed (${failure.reason}). Connect with a valid token or certificate.`;
+    case "Forbidden":
+      return `The token does not allow this${failure.needed.kind === "Rights" ? ` in the bucket ${failure.needed.bucket}` : ""}.`;
+    case "ClockSkew":
+      return `The coordinator's clock is ${failure.skewMs} ms off.`;
+    case "SessionUnmet":
+      return `The versions that this session has seen are unreachable: ${failure.heard} of ${failure.of} nodes answered.`;
+    case "OldNode":
+      return `Node ${names(failure.node)} does not support this request. Upgrade or start it.`;
+    case "ChangeRefused":
+      return `The cluster cannot change its layout now (${failure.reason.kind}).`;
+    case "ConditionFailed":
+      return `The condition failed: the key ${failure.revision === 0n ? "has no value" : `is at revision ${failure.revision}`}.`;
+    case "Unknown":
+      return `The node returned error ${failure.tag}, which this client does not know. Upgrade the client.`;
+    default:
+      return MESSAGES[failure.kind] ?? `The node returned the error ${failure.kind}.`;
+  }
+}
+
+function named<Name extends string>(reason: Name | number, tags: Record<Name, number>) {
+  return typeof reason === "number" ? { reason: "Unknown", reasonTag: reason } : { reason, reasonTag: tags[reason] };
+}
+
+function reasonOf(failure: Failure) {
+  switch (failure.kind) {
+    case "InvalidArgument":
+      return named(failure.argument, ArgumentTags);
+    case "TooLarge":
+      return named(failure.what, LimitTags);
+    case "BadContext":
+      return named(failure.reason, ContextReasonTags);
+    case "Unauthenticated":
+      return named(failure.reason, AccessRefusalTags);
+    default:
+      return undefined;
+  }
+}
+
+/** Whether a write that got this answer may have been applied. */
+export function leavesDoubt({ kind }: Failure): boolean {
+  return kind === "AppliedBelowW" || kind === "OutcomeUnknown" || kind === "EarlierAttemptUnknown" || kind === "Unknown";
+}
+
+const origins = new WeakMap<errors.KvorumError, Failure>();
+
+export function errorOf(failure: Failure, names: NodeNames = (id) => id): errors.RequestError {
+  const message = describe(failure, names);
+  const fields = { code: failure.kind, tag: failure.kind === "Unknown" ? failure.tag : FailureTags[failure.kind], ...reasonOf(failure) };
+  const options = failure.kind === "EarlierAttemptUnknown" ? { cause: errorOf(failure.refusal, names) } : undefined;
+  const error =
+    failure.kind === "ConditionFailed"
+      ? new errors.ConditionFailedError(message, fields, failure.revision)
+      : new (CLASSES[failure.kind] ?? errors.RequestError)(message, fields, options);
+  error.notApplied = !leavesDoubt(failure);
+  origins.set(error, failure);
+  return error;
+}
+
+/** The protocol's error from which a caught error was made, if any. */
+export function failureOf(error: unknown): Failure | undefined {
+  return error instanceof errors.KvorumError ? origins.get(error) : undefined;
+}
+
+/** The error of one attempt, without the node's remark about earlier ones. */
+export function unwrapped(failure: Failure): Failure {
+  return failure.kind === "EarlierAttemptUnknown" ? failure.refusal : failure;
+}
+
+export function tooLarge(what: Limit, size: number, limit: number): errors.RequestError {
+  return errorOf({ kind: "TooLarge", what, size: BigInt(size), limit: BigInt(limit) });
+}
+
+/** The error of a write that an earlier attempt may have applied, whatever `error` says about the last one. */
+export function inDoubt(error: errors.KvorumError, operation: Buffer): errors.KvorumError {
+  let told = error;
+  if (error instanceof errors.AbortError || error instanceof errors.ClosedError) {
+    error.notApplied = false;
+  } else if (error.notApplied) {
+    const refusal = failureOf(error);
+    told = errorOf(refusal ? { kind: "EarlierAttemptUnknown", operation, refusal } : { kind: "OutcomeUnknown", operation });
+    told.cause = error;
+  }
+  told.operationId = operation;
+  return told;
+}

@@ -1,0 +1,155 @@
+// The input of an upload. A part may have to be sent again, but a stream can be read only once.
+//
+// So the current part of a stream is copied to a temporary file, which keeps its 64 MiB out of memory.
+
+import { randomUUID } from "node:crypto";
+import { type FileHandle, open, unlink } from "node:fs/promises";
+import { tmpdir } from "node:os";
+import { join } from "node:path";
+import { Readable } from "node:stream";
+import { toBuffer, typeName } from "../arguments.ts";
+import { ArgumentError, SourceError } from "../errors.ts";
+import type { Bytes } from "../options.ts";
+import { unlessAborted } from "../waiting.ts";
+
+/** A stream of Node.js or the web, a `Blob`, any other iterable of chunks, or bytes. */
+export type UploadSource = AsyncIterable<Bytes> | Iterable<Bytes> | Blob | Uint8Array;
+
+/** @internal */
+export interface Source {
+  /** The whole value if it has at most `limit` bytes. Call it first. */
+  small(limit: number, signal: AbortSignal): Promise<Buffer | undefined>;
+  /** Begins the part at this offset, and may forget the parts before it. Returns false if the value ends there. */
+  beginPart(offset: number, signal: AbortSignal): Promise<boolean>;
+  /** The bytes from `offset`: as many as fit in `room`, or fewer at the end. They may be stored in `room`. */
+  read(offset: number, room: Buffer, signal: AbortSignal): Promise<Buffer>;
+  /** Whether the part at this offset can be read again. */
+  has(offset: number): boolean;
+  close(): Promise<void>;
+}
+
+/** @internal */
+export function sourceOf(given: UploadSource): Source {
+  if (given instanceof Uint8Array) return bytesSource(toBuffer(given, "A value"));
+  if (given instanceof Blob) return new StreamSource(given.stream());
+  if (typeof given === "object" && given !== null && (Symbol.asyncIterator in given || Symbol.iterator in given)) {
+    return new StreamSource(given);
+  }
+  throw new ArgumentError(
+    `The source must be a stream, an iterable of chunks, a Blob or bytes, not ${typeName(given)}. For a file, use createReadStream(path).`,
+  );
+}
+
+function bytesSource(bytes: Buffer): Source {
+  return {
+    small: (limit) => Promise.resolve(bytes.length <= limit ? bytes : undefined),
+    beginPart: (offset) => Promise.resolve(offset < bytes.length),
+    read: (offset, room) => Promise.resolve(bytes.subarray(offset, offset + room.length)),
+    has: () => true,
+    close: () => Promise.resolve(),
+  };
+}
+
+class StreamSource implements Source {
+  readonly #given: object;
+  readonly #chunks: AsyncIterator<Bytes> | Iterator<Bytes>;
+  /** Bytes that the stream has given, and that are not read yet. */
+  readonly #unread: Buffer[] = [];
+  #isEnded = false;
+  #position = 0;
+  #partAt = 0;
+  #spool: FileHandle | undefined;
+  /** Without a writable temporary directory an upload still works, but it cannot repeat a part. */
+  #canSpool = true;
+
+  constructor(given: AsyncIterable<Bytes> | Iterable<Bytes>) {
+    this.#given = given;
+    this.#chunks = Symbol.asyncIterator in given ? given[Symbol.asyncIterator]() : given[Symbol.iterator]();
+    // The iterator reports the error. Without a listener, an error before or after the iteration would end the process.
+    if (given instanceof Readable) given.on("error", () => {});
+  }
+
+  async small(limit: number, signal: AbortSignal): Promise<Buffer | undefined> {
+    const room = Buffer.allocUnsafe(limit + 1);
+    const head = room.subarray(0, await this.#fill(room, signal));
+    if (head.length > 0) this.#unread.unshift(head);
+    return head.length <= limit ? head : undefined;
+  }
+
+  async beginPart(offset: number, signal: AbortSignal): Promise<boolean> {
+    if ((await this.#peek(signal)) === undefined) return false;
+    this.#partAt = offset;
+    return true;
+  }
+
+  async read(offset: number, room: Buffer, signal: AbortSignal): Promise<Buffer> {
+    const again = Math.min(this.#position - offset, room.length);
+    if (again > 0) {
+      const copy = await this.#spool?.read(room, 0, again, offset - this.#partAt).catch(() => undefined);
+      if (!this.#canSpool || copy?.bytesRead !== again) throw new SourceError("The temporary copy of a part cannot be read.");
+    }
+    const start = Math.max(again, 0);
+    const fresh = await this.#fill(room.subarray(start), signal);
+    if (fresh > 0) await this.#keep(room.subarray(start, start + fresh));
+    this.#position += fresh;
+    return room.subarray(0, start + fresh);
+  }
+
+  has(offset: number): boolean {
+    return this.#canSpool && offset >= this.#partAt;
+  }
+
+  async close(): Promise<void> {
+    if (this.#given instanceof Readable) this.#given.destroy();
+    // This is not awaited, because a generator that waits for input ends only when that input comes.
+    Promise.try(() => this.#chunks.return?.()).catch(() => {});
+    await this.#spool?.close();
+  }
+
+  async #peek(signal: AbortSignal): Promise<Buffer | undefined> {
+    while (this.#unread.length === 0 && !this.#isEnded) {
+      const next = await unlessAborted(this.#next(), signal);
+      if (next.done) this.#isEnded = true;
+      const chunk = next.done ? undefined : toBuffer(next.value, "A chunk of the source");
+      if (chunk?.length) this.#unread.push(chunk);
+    }
+    return this.#unread[0];
+  }
+
+  async #next(): Promise<IteratorResult<Bytes>> {
+    try {
+      return await this.#chunks.next();
+    } catch (cause) {
+      const reason = cause instanceof Error ? cause.message : "see the cause";
+      throw new SourceError(`The value was not stored, because its source failed: ${reason}`, { cause });
+    }
+  }
+
+  async #fill(room: Buffer, signal: AbortSignal): Promise<number> {
+    let filled = 0;
+    while (filled < room.length) {
+      const chunk = await this.#peek(signal);
+      if (chunk === undefined) break;
+      const copied = chunk.copy(room, filled);
+      filled += copied;
+      if (copied === chunk.length) this.#unread.shift();
+      else this.#unread[0] = chunk.subarray(copied);
+    }
+    return filled;
+  }
+
+  async #keep(bytes: Buffer): Promise<void> {
+    if (!this.#canSpool) return;
+    try {
+      if (this.#spool === undefined) {
+        const path = join(tmpdir(), `kvorum-${randomUUID()}`);
+        this.#spool = await open(path, "wx+", 0o600);
+        await unlink(path);
+      }
+      const { bytesWritten } = await this.#spool.write(bytes, 0, bytes.length, this.#position - this.#partAt);
+      this.#canSpool = bytesWritten === bytes.length;
+    } catch {
+      this.#canSpool = false;
+    }
+  }
+}

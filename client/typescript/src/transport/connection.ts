@@ -1,0 +1,188 @@
+// A pipelined connection to one node: a greeting, then requests whose responses arrive in any order.
+
+import type { Socket } from "node:net";
+import { ConnectionError, KvorumError, ProtocolError, TimeoutError } from "../errors.ts";
+import { errorOf, tooLarge } from "../failures.ts";
+import { within } from "../waiting.ts";
+import { decodeBody, encodeBody, FRAME_BYTES, FrameReader, FrameWriter } from "../wire/frames.ts";
+import { decodeNodeGreeting, decodeResponse, encodeClientGreeting, encodeRequest } from "../wire/messages.ts";
+import type { NodeGreeting, Request, Response, Welcome } from "../wire/messages.ts";
+import { MalformedError } from "../wire/read.ts";
+import { FEATURES, featuresOf } from "./features.ts";
+
+/** A connection is silent if it receives nothing for this long while a request waits. */
+export const SILENCE_MS = 300;
+
+/** As many requests as a node works on at a time. Further ones wait in the client. */
+const IN_FLIGHT = 1024;
+
+/** Request ids wrap around here, so that they stay small integers. */
+const LAST_REQUEST_ID = 2 ** 30 - 1;
+
+const PROTOCOL = 1;
+
+/** One request on a connection. The connection calls `onAnswer` or `onLost` once, unless the exchange is cancelled first. */
+export interface Exchange {
+  /** Set by the connection when it sends the request. It is 0 until then. */
+  requestId: number;
+  /** Called at the moment of sending, so that the request has the current deadline. */
+  request(): Request;
+  /** An error means that the request could not be encoded, or that its response could not be decoded. */
+  onAnswer(answer: Response | KvorumError): void;
+  onLost(): void;
+}
+
+export class Connection {
+  node = "";
+  cluster = "";
+  /** The members that the node knew when it greeted. */
+  members: string[] = [];
+  /** The node was found not to have forgotten any owner. That holds until it restarts. */
+  knowsOwners = false;
+  /** Counts the chunks received, including partial responses. */
+  heard = 0;
+  isOpen = true;
+  readonly isPlain: boolean;
+
+  readonly #socket: Socket;
+  readonly #writer: FrameWriter;
+  readonly #sent = new Map<number, Exchange>();
+  readonly #queued = new Set<Exchange>();
+  #greeting: PromiseWithResolvers<NodeGreeting> | undefined;
+  #features = 0;
+  #lastId = 0;
+  #isRetired = false;
+
+  constructor(socket: Socket) {
+    this.#socket = socket;
+    this.isPlain = !("encrypted" in socket);
+    this.#writer = new FrameWriter((bytes) => this.isOpen && socket.write(bytes));
+    const reader = new FrameReader((body) => this.#deliver(body));
+    socket.on("data", (chunk: Buffer) => {
+      this.heard++;
+      try {
+        reader.push(chunk);
+      } catch (error) {
+        if (!(error instanceof MalformedError)) throw error;
+        this.close(new Error(`its answer is malformed: ${error.message}`));
+      }
+    });
+    socket.on("error", (error) => this.close(error));
+    socket.on("close", () => this.close());
+  }
+
+  /** Exchanges greetings. Rejects with the node's refusal, or with the reason why the connection has ended. */
+  async greet(token: string): Promise<Welcome> {
+    this.#greeting = Promise.withResolvers();
+    const hello = { protocolMin: PROTOCOL, protocolMax: PROTOCOL, features: BigInt(FEATURES), auth: Buffer.from(token) };
+    this.#writer.push(encodeBody(0, encodeClientGreeting({ kind: "Hello", body: hello })));
+    const greeting = await this.#greeting.promise;
+    if (greeting.kind === "Refused") throw errorOf(greeting.error);
+    const welcome = greeting.body;
+    if (welcome.protocol !== PROTOCOL) throw new Error(`it chose protocol version ${welcome.protocol}`);
+    this.node = welcome.node;
+    this.cluster = welcome.clusterName;
+    this.members = welcome.members;
+    this.#features = Number(welcome.features & BigInt(FEATURES));
+    return welcome;
+  }
+
+  supports(features: number): boolean {
+    return (features & ~this.#features) === 0;
+  }
+
+  /** Sends a request as soon as the node has room for it. The connection must be open. */
+  send(exchange: Exchange): void {
+    if (this.#sent.size >= IN_FLIGHT) this.#queued.add(exchange);
+    else this.#transmit(exchange);
+  }
+
+  /** Forgets an exchange. A late response to it is dropped. */
+  cancel(exchange: Exchange): void {
+    if (this.#sent.delete(exchange.requestId)) this.#useRoom();
+    else this.#queued.delete(exchange);
+  }
+
+  /** Sends one request without retries, and returns its response. */
+  async ask(request: Request, patienceMs: number): Promise<Response> {
+    if (!this.supports(featuresOf(request))) return { kind: "Error", error: { kind: "OldNode", node: this.node } };
+    const { promise, resolve, reject } = Promise.withResolvers<Response>();
+    const exchange: Exchange = {
+      requestId: 0,
+      request: () => request,
+      onAnswer: (answer) => (answer instanceof KvorumError ? reject(answer) : resolve(answer)),
+      onLost: () => reject(new ConnectionError("The connection ended before the answer.")),
+    };
+    if (this.isOpen) this.send(exchange);
+    else exchange.onLost();
+    const response = await within(patienceMs, promise);
+    if (response !== undefined) return response;
+    this.cancel(exchange);
+    throw new TimeoutError(`No answer came within ${patienceMs} ms.`);
+  }
+
+  /** Closes the connection once no request waits for an answer. */
+  retire(): void {
+    this.#isRetired = true;
+    this.#useRoom();
+  }
+
+  /** Closes the connection at once. A graceful end would wait for a node that may never read again. */
+  close(reason?: Error): void {
+    if (!this.isOpen) return;
+    this.isOpen = false;
+    this.#socket.destroy();
+    this.#greeting?.reject(reason ?? new Error("the connection ended before the greeting"));
+    for (const exchange of this.#sent.values()) exchange.onLost();
+    for (const exchange of this.#queued) exchange.onLost();
+    this.#sent.clear();
+    this.#queued.clear();
+  }
+
+  #transmit(exchange: Exchange): void {
+    this.#lastId = this.#lastId === LAST_REQUEST_ID ? 1 : this.#lastId + 1;
+    const body = encodeBody(this.#lastId, encodeRequest(exchange.request()));
+    if (body.length > FRAME_BYTES) {
+      exchange.onAnswer(tooLarge("Batch", body.length, FRAME_BYTES));
+      return;
+    }
+    exchange.requestId = this.#lastId;
+    this.#sent.set(this.#lastId, exchange);
+    this.#writer.push(body);
+  }
+
+  #useRoom(): void {
+    if (this.#queued.size > 0) {
+      for (const exchange of this.#queued) {
+        if (!this.isOpen || this.#sent.size >= IN_FLIGHT) break;
+        this.#queued.delete(exchange);
+        this.#transmit(exchange);
+      }
+    }
+    if (this.#isRetired && this.#sent.size === 0) this.close();
+  }
+
+  #deliver(body: Buffer): void {
+    const { requestId, choice } = decodeBody(body);
+    if (this.#greeting) {
+      this.#greeting.resolve(decodeNodeGreeting(choice));
+      this.#greeting = undefined;
+      return;
+    }
+    const exchange = this.#sent.get(requestId);
+    if (exchange === undefined) return;
+    this.#sent.delete(requestId);
+    exchange.onAnswer(answerIn(choice));
+    this.#useRoom();
+  }
+}
+
+/** The framing is intact if a response cannot be decoded, so only its request fails. */
+function answerIn(choice: unknown[]): Response | ProtocolError {
+  try {
+    return decodeResponse(choice);
+  } catch (error) {
+    if (!(error instanceof MalformedError)) throw error;
+    return new ProtocolError(`The node's answer cannot be read: ${error.message}. Check whether this client needs an upgrade.`);
+  }
+}
