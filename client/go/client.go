@@ -1,0 +1,104 @@
+package kvorum
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"strings"
+	"time"
+
+	"kvorum.internal/kvorum.git/client/go/internal/cluster"
+	"kvorum.internal/kvorum.git/client/go/internal/discovery"
+	"kvorum.internal/kvorum.git/client/go/internal/transport"
+	"kvorum.internal/kvorum.git/client/go/internal/wire"
+)
+
+const defaultTimeout = 10 * time.Second
+
+// Config says where the cluster is, and how the client proves its rights.
+//
+// Without Endpoints, the client finds the cluster as kv does: from KVORUM_ENDPOINTS, then ~/.config/kvorum/config.toml, then the ports
+// of kv dev. The file and KVORUM_TOKEN then also supply the credentials that are not given here.
+type Config struct {
+	// Endpoints have the form [tls://|plain://][ID@]HOST:PORT. One that answers is enough.
+	Endpoints []string
+	// File is a config file of kv to use in place of the usual one. Its credentials apply to all endpoints.
+	File string
+
+	// CAFile holds the cluster's certificate authority in PEM. Every address that is not loopback needs it.
+	CAFile string
+	// CertificateFile and KeyFile hold a client certificate and its private key in PEM.
+	CertificateFile, KeyFile string
+	// RevokedFile is a copy of the authority's revoked.pem. The nodes on that list are refused.
+	RevokedFile string
+	// Token is an access token, in place of a certificate.
+	Token string
+
+	// Cluster is the cluster's name. If it is set, nodes of other clusters are refused.
+	Cluster string
+	// Timeout limits each request, including its retries. The default is 10 seconds, and the maximum a minute.
+	Timeout time.Duration
+}
+
+// A Client is a handle to a cluster. It is safe for concurrent use, and one is enough for a program.
+type Client struct {
+	cluster *cluster.Cluster
+}
+
+// Connect fetches the members from the first endpoint that answers. The context limits only that: the client lives until [Client.Close].
+func Connect(ctx context.Context, config Config) (*Client, error) {
+	resolved, origin, err := config.resolve()
+	if err != nil {
+		return nil, newError(subject{op: "connect"}, nil, &refusedLocally{code: ErrInvalidArgument, cause: err})
+	}
+	connected, err := cluster.Connect(ctx, resolved)
+	if err != nil {
+		failure := cluster.AsFailure(err)
+		failure.Cause = fmt.Errorf("%w (endpoints from %s)", failure.Cause, origin)
+		return nil, newError(subject{op: "connect"}, nil, failure)
+	}
+	return &Client{connected}, nil
+}
+
+func (c Config) resolve() (resolved cluster.Config, origin string, err error) {
+	if resolved.Timeout = cmp.Or(c.Timeout, defaultTimeout); !isValidTimeout(resolved.Timeout) {
+		return resolved, "", fmt.Errorf("Config.Timeout is %v, but must be from 1ms to 1m", c.Timeout)
+	}
+	given := discovery.Settings{
+		Origin:   "Config.Endpoints",
+		Identity: transport.IdentityFiles{CA: c.CAFile, Certificate: c.CertificateFile, Key: c.KeyFile, Revoked: c.RevokedFile},
+		Token:    c.Token,
+		Cluster:  c.Cluster,
+	}
+	if given.Endpoints, err = transport.ParseEndpoints(strings.Join(c.Endpoints, ",")); err != nil {
+		return resolved, "", err
+	}
+	if len(c.Endpoints) > 0 && len(given.Endpoints) == 0 {
+		// An unset variable must not lead to the cluster of the config file.
+		return resolved, "", fmt.Errorf("Config.Endpoints has only empty texts: give HOST:PORT, or leave it nil to find the cluster as kv does")
+	}
+	found, err := discovery.Complete(given, c.File)
+	if err != nil {
+		return resolved, "", err
+	}
+	resolved.Seeds, resolved.Name, resolved.Dialer.Token = found.Endpoints, found.Cluster, found.Token
+	resolved.Dialer.Identity, err = found.Identity.Load()
+	return resolved, found.Origin, err
+}
+
+func isValidTimeout(timeout time.Duration) bool {
+	return timeout >= time.Millisecond && timeout <= wire.LongestDeadline
+}
+
+// Close closes all connections, and waits for the client's goroutines. It always returns nil, and may be called again.
+//
+// Calls in progress and later ones fail with [ErrClosed]. Watches end. Leases are lost, and stay held until they expire: release them first.
+func (c *Client) Close() error {
+	c.cluster.Close()
+	return nil
+}
+
+// Bucket returns a handle to a bucket. Only a request finds out whether it exists. The bucket "default" always does.
+func (c *Client) Bucket(name string) *Bucket {
+	return &Bucket{cluster: c.cluster, name: name, nameError: checkBucketName(name)}
+}

@@ -1,0 +1,131 @@
+// Package cluster is the core of the client: it keeps one connection per node, follows the membership, and retries and hedges requests.
+//
+// The configured endpoints are needed only to connect. The client then tracks the members, even when idle, so it survives the
+// replacement of every node. A request runs in its caller's goroutine, with all its attempts.
+package cluster
+
+import (
+	"context"
+	"math/rand/v2"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"kvorum.internal/kvorum.git/client/go/internal/routing"
+	"kvorum.internal/kvorum.git/client/go/internal/transport"
+	"kvorum.internal/kvorum.git/client/go/internal/wire"
+)
+
+// Config has the settings of a [Cluster].
+type Config struct {
+	Seeds  []transport.Endpoint
+	Dialer transport.Dialer
+	// Name is the cluster's name. If it is empty, the first node that answers decides it.
+	Name string
+	// Timeout applies to each call that has none of its own.
+	Timeout time.Duration
+}
+
+// A Cluster is the state that all requests of a client share.
+type Cluster struct {
+	config Config
+	// security is how members are reached: as the first seed that answered was.
+	security transport.Security
+	// lifetime ends with Close.
+	lifetime context.Context
+	end      context.CancelCauseFunc
+	tasks    sync.WaitGroup
+
+	topology atomic.Pointer[routing.Topology]
+	// newest has the newest layout seen so far. Its members are asked first, because a removed node may report a stale list.
+	newest  atomic.Pointer[routing.Topology]
+	suspect chan struct{}
+	hedging hedging
+	spread  atomic.Uint64
+
+	mutex sync.RWMutex
+	links map[wire.NodeID]*link
+	// refreshed is closed when the next refresh of the topology ends.
+	refreshed   chan struct{}
+	refreshedAt time.Time
+}
+
+// Connect fetches the topology from the first seed that gives it. The context limits only that.
+func Connect(ctx context.Context, config Config) (*Cluster, error) {
+	c := &Cluster{config: config, suspect: make(chan struct{}, 1), links: map[wire.NodeID]*link{}, refreshed: make(chan struct{})}
+	c.lifetime, c.end = context.WithCancelCause(context.Background())
+	c.spread.Store(rand.Uint64N(1024))
+	c.hedging.budget = hedgesSaved * hedgeCost
+	ctx, cancel := context.WithTimeout(ctx, config.Timeout)
+	defer cancel()
+	if failure := c.askSeeds(ctx); failure != nil {
+		c.Close()
+		return nil, failure
+	}
+	c.Go(c.follow)
+	return c, nil
+}
+
+// Close fails all calls, and waits for the goroutines that [Cluster.Go] has started.
+func (c *Cluster) Close() {
+	// With the lock, no goroutine is added after the wait has begun.
+	c.mutex.Lock()
+	c.end(ErrClosed)
+	c.mutex.Unlock()
+	c.tasks.Wait()
+}
+
+// Go runs a task in a goroutine for which Close waits. The task must end with [Cluster.Lifetime]. It is not run after Close.
+func (c *Cluster) Go(task func()) (isStarted bool) {
+	c.mutex.RLock()
+	defer c.mutex.RUnlock()
+	if c.lifetime.Err() != nil {
+		return false
+	}
+	c.tasks.Go(task)
+	return true
+}
+
+// Lifetime returns a context that ends with [ErrClosed] as its cause.
+func (c *Cluster) Lifetime() context.Context { return c.lifetime }
+
+// Bind returns a context that also ends with the client.
+func (c *Cluster) Bind(ctx context.Context) (context.Context, context.CancelFunc) {
+	ctx, cancel := context.WithCancelCause(ctx)
+	stop := context.AfterFunc(c.lifetime, func() { cancel(ErrClosed) })
+	return ctx, func() {
+		stop()
+		cancel(nil)
+	}
+}
+
+// Interruption returns why a call must end now: the context has ended, or the client is closed. Otherwise it returns nil.
+func (c *Cluster) Interruption(ctx context.Context) error {
+	if c.lifetime.Err() != nil {
+		return ErrClosed
+	}
+	return ctx.Err()
+}
+
+// Pause waits for some time, and then returns the [Cluster.Interruption].
+func (c *Cluster) Pause(ctx context.Context, length time.Duration) error {
+	select {
+	case <-time.After(length):
+	case <-ctx.Done():
+	case <-c.lifetime.Done():
+	}
+	return c.Interruption(ctx)
+}
+
+// Topology returns the last known topology.
+func (c *Cluster) Topology() *routing.Topology { return c.topology.Load() }
+
+// Timeout returns the timeout of calls that have none of their own.
+func (c *Cluster) Timeout() time.Duration { return c.config.Timeout }
+
+// LearnBucket adds a bucket to the topology.
+func (c *Cluster) LearnBucket(bucket wire.Bucket) {
+	c.mutex.Lock()
+	defer c.mutex.Unlock()
+	c.topology.Store(c.Topology().WithBucket(bucket))
+}

@@ -1,0 +1,110 @@
+package cluster
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"strings"
+
+	"kvorum.internal/kvorum.git/client/go/internal/transport"
+	"kvorum.internal/kvorum.git/client/go/internal/wire"
+)
+
+var (
+	// ErrClosed says that the client was closed.
+	ErrClosed = errors.New("the client is closed")
+	// ErrUnreachable says that no node could be used.
+	ErrUnreachable = errors.New("no node could be reached")
+	// ErrConnectionLost says that a connection ended while a request waited for its answer.
+	ErrConnectionLost = errors.New("the connection was lost before the answer")
+
+	errNoAnswer = fmt.Errorf("no answer in time: %w", context.DeadlineExceeded)
+)
+
+// A Failure is how a call has failed. It has a refusal, a cause, or both.
+type Failure struct {
+	// Refusal is a node's error.
+	Refusal wire.Error
+	// Cause is what the client has observed.
+	Cause error
+	// MaybeApplied is false only if it is certain that nothing was written.
+	MaybeApplied bool
+}
+
+func (f *Failure) Error() string {
+	if f.Cause != nil {
+		return f.Cause.Error()
+	}
+	return fmt.Sprintf("a node returned the error %d", f.Refusal.Tag())
+}
+
+func (f *Failure) Unwrap() error { return f.Cause }
+
+// RefusalOf returns the node's error in a failure, or nil.
+func RefusalOf(err error) wire.Error {
+	if failure, ok := errors.AsType[*Failure](err); ok {
+		return failure.Refusal
+	}
+	return nil
+}
+
+// TagOf returns the code of the node's error in a failure, or 0.
+func TagOf(err error) wire.ErrorTag {
+	if refusal := RefusalOf(err); refusal != nil {
+		return refusal.Tag()
+	}
+	return 0
+}
+
+// MaybeApplied reports whether a failed write may have been applied.
+func MaybeApplied(err error) bool {
+	failure, ok := errors.AsType[*Failure](err)
+	return ok && failure.MaybeApplied
+}
+
+// AsFailure returns the failure in an error, or one with the error as its cause.
+func AsFailure(err error) *Failure {
+	if failure, ok := errors.AsType[*Failure](err); ok {
+		return failure
+	}
+	return &Failure{Cause: err}
+}
+
+// OfRetry returns the failure as it applies to an operation of which an earlier attempt may have been applied.
+func (f *Failure) OfRetry(operation [16]byte) *Failure {
+	doubted := *f
+	if f.Refusal != nil && !f.MaybeApplied {
+		doubted.Refusal = &wire.EarlierAttemptUnknownError{Operation: operation, Refusal: f.Refusal}
+	}
+	doubted.MaybeApplied = true
+	return &doubted
+}
+
+// unreachable combines the reasons why each node could not be used.
+func unreachable(reasons []error) *Failure {
+	failure := &Failure{Cause: ErrUnreachable}
+	var texts []string
+	for _, reason := range reasons {
+		texts = append(texts, reason.Error())
+		refusal := RefusalOf(reason)
+		if refused, ok := errors.AsType[*transport.RefusedError](reason); ok {
+			refusal = refused.Refusal
+		}
+		if refusal != nil && (failure.Refusal == nil || isDenial(refusal)) {
+			failure.Refusal = refusal
+		}
+	}
+	if len(texts) > 0 {
+		failure.Cause = fmt.Errorf("%w: %s", ErrUnreachable, strings.Join(texts, "; "))
+	}
+	return failure
+}
+
+// isDenial reports whether another node would refuse the greeting too.
+func isDenial(refusal wire.Error) bool {
+	return refusal != nil && refusal.Tag() == wire.ErrorUnauthenticated
+}
+
+func unexpected(response wire.Response) error {
+	return fmt.Errorf("%w: the response %d does not fit the request", wire.ErrMalformed, response.Tag())
+}

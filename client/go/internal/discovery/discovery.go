@@ -1,0 +1,99 @@
+// Package discovery finds the cluster as kv does: from KVORUM_ENDPOINTS, then the config file, then the ports of kv dev.
+//
+// Only the first source with endpoints is used. Mixing sources would let a forgotten config file send a test's writes to production.
+// The config file always supplies the certificates. Its cluster name and token apply only to nodes that it lists or that are verified.
+package discovery
+
+import (
+	"cmp"
+	"errors"
+	"fmt"
+	"os"
+	"regexp"
+	"slices"
+
+	"kvorum.internal/kvorum.git/client/go/internal/textfile"
+	"kvorum.internal/kvorum.git/client/go/internal/transport"
+)
+
+const (
+	endpointsVariable = "KVORUM_ENDPOINTS"
+	tokenVariable     = "KVORUM_TOKEN"
+	devOrigin         = "the ports of kv dev"
+)
+
+var tokenPattern = regexp.MustCompile(`^kvorum_[0-9a-f]{16}_[0-9a-f]{64}$`)
+
+// Settings say where the cluster is, and how the client proves its rights.
+type Settings struct {
+	Endpoints []transport.Endpoint
+	// Origin is the source of the endpoints, for error messages.
+	Origin   string
+	Identity transport.IdentityFiles
+	Token    string
+	Cluster  string
+}
+
+// Complete fills in what the given settings lack. An empty path means the usual config file, which need not exist.
+// If endpoints are given and no path, the environment and that file are not read.
+func Complete(given Settings, path string) (found Settings, err error) {
+	if given.Token, err = parseToken(given.Token); err != nil {
+		return found, fmt.Errorf("Config.Token: %w", err)
+	}
+	if len(given.Endpoints) > 0 && path == "" {
+		return given, nil
+	}
+	file, err := readConfigFile(path)
+	if err != nil {
+		return found, err
+	}
+	found = given
+	found.Identity = cmp.Or(given.Identity, file.identity)
+	if len(found.Endpoints) == 0 {
+		if found.Endpoints, found.Origin, err = findEndpoints(file); err != nil {
+			return found, err
+		}
+	}
+	found.Endpoints = file.withNodeIDs(found.Endpoints)
+	if found.Token == "" {
+		if found.Token, err = parseToken(os.Getenv(tokenVariable)); err != nil {
+			return found, fmt.Errorf("%s: %w", tokenVariable, err)
+		}
+	}
+	if path != "" || !slices.ContainsFunc(found.Endpoints, file.isForeign) {
+		found.Cluster = cmp.Or(found.Cluster, file.cluster)
+		if found.Token == "" {
+			found.Token, err = file.readToken()
+		}
+	}
+	if found.Token != "" && found.Origin == devOrigin {
+		// Any program might listen on a guessed port.
+		return found, errors.New("an access token needs an explicit endpoint: set Config.Endpoints or " + endpointsVariable)
+	}
+	return found, err
+}
+
+func findEndpoints(file *configFile) (endpoints []transport.Endpoint, origin string, err error) {
+	if endpoints, err = transport.ParseEndpoints(os.Getenv(endpointsVariable)); err != nil {
+		return nil, "", fmt.Errorf("%s: %w", endpointsVariable, err)
+	}
+	if len(endpoints) > 0 {
+		return endpoints, endpointsVariable, nil
+	}
+	if len(file.endpoints) > 0 {
+		return slices.Concat(file.endpoints, file.rememberedMembers()), file.path, nil
+	}
+	for port := uint16(7401); port < 7501; port += 10 {
+		endpoints = append(endpoints, transport.Endpoint{Host: "127.0.0.1", Port: port})
+	}
+	return endpoints, devOrigin, nil
+}
+
+// parseToken accepts an empty text. Its error omits the text, which may be a secret.
+func parseToken(text string) (string, error) {
+	token := textfile.Bare(text)
+	if token != "" && !tokenPattern.MatchString(token) {
+		return "", errors.New("not an access token as kv auth create prints it: kvorum_, 16 hex digits, _, 64 hex digits")
+	}
+	return token, nil
+}

@@ -1,0 +1,85 @@
+// Package textfile reads config files, tokens and certificates, however an editor or a shell has saved them.
+//
+// Its errors name the file and never show its content, which may be secret.
+package textfile
+
+import (
+	"bytes"
+	"encoding/binary"
+	"fmt"
+	"io"
+	"os"
+	"strings"
+	"unicode"
+	"unicode/utf16"
+	"unicode/utf8"
+)
+
+const (
+	byteOrderMark = '\ufeff'
+	// mostBytes stops a mistaken path, such as a device, from filling the memory.
+	mostBytes = 16 << 20
+)
+
+// Read returns the text of a file in UTF-8, or in UTF-16 with a byte order mark.
+func Read(path string) (string, error) {
+	file, err := os.Open(path)
+	if err != nil {
+		return "", err
+	}
+	defer file.Close()
+	raw, err := io.ReadAll(io.LimitReader(file, mostBytes+1))
+	switch {
+	case err != nil:
+		return "", err
+	case len(raw) > mostBytes:
+		return "", fmt.Errorf("%s is too large: the limit is 16 MiB", path)
+	case len(raw)%2 == 0 && bytes.HasPrefix(raw, []byte{0xff, 0xfe}):
+		return fromUTF16(raw[2:], binary.LittleEndian), nil
+	case len(raw)%2 == 0 && bytes.HasPrefix(raw, []byte{0xfe, 0xff}):
+		return fromUTF16(raw[2:], binary.BigEndian), nil
+	case !utf8.Valid(raw):
+		return "", fmt.Errorf("%s is not text: save it as UTF-8", path)
+	}
+	return strings.TrimPrefix(string(raw), string(byteOrderMark)), nil
+}
+
+func fromUTF16(raw []byte, order binary.ByteOrder) string {
+	units := make([]uint16, len(raw)/2)
+	for index := range units {
+		units[index] = order.Uint16(raw[2*index:])
+	}
+	return string(utf16.Decode(units))
+}
+
+// ReadPEM reads a PEM file that may be indented, quoted, or on one line.
+func ReadPEM(path string) ([]byte, error) {
+	const mark = "-----"
+	text, err := Read(path)
+	if err != nil {
+		return nil, err
+	}
+	var tidy bytes.Buffer
+	for part := range strings.SplitSeq(strings.NewReplacer(`\r`, "", `\n`, "\n").Replace(text), mark) {
+		if strings.HasPrefix(part, "BEGIN ") || strings.HasPrefix(part, "END ") {
+			tidy.WriteString(mark + part + mark + "\n")
+			continue
+		}
+		for line := range strings.FieldsSeq(part) {
+			tidy.WriteString(line + "\n")
+		}
+	}
+	return tidy.Bytes(), nil
+}
+
+// IsBlank reports whether a character is white space or a byte order mark.
+func IsBlank(character rune) bool { return unicode.IsSpace(character) || character == byteOrderMark }
+
+// Bare removes the blanks and one pair of quotes around a text.
+func Bare(text string) string {
+	text = strings.TrimFunc(text, IsBlank)
+	if last := len(text) - 1; last > 0 && text[0] == text[last] && (text[0] == '"' || text[0] == '\'') {
+		return strings.TrimFunc(text[1:last], IsBlank)
+	}
+	return text
+}

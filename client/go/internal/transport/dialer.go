@@ -1,0 +1,143 @@
+package transport
+
+import (
+	"context"
+	"crypto/tls"
+	"errors"
+	"fmt"
+	"io"
+	"net"
+	"strings"
+	"time"
+
+	"kvorum.internal/kvorum.git/client/go/internal/wire"
+)
+
+const (
+	// ConnectPatience limits the handshake and the greeting. It is short, because other nodes can coordinate too.
+	ConnectPatience = 2 * time.Second
+	// dialPatience also covers the lookup of a name. A resolver waits five seconds for each name server that is down.
+	dialPatience = 12 * time.Second
+)
+
+// A Dialer opens connections.
+type Dialer struct {
+	// Identity is nil if the client can only use plaintext.
+	Identity *Identity
+	Token    string
+}
+
+// A RefusedError says that a node has refused the greeting or the client's certificate.
+type RefusedError struct {
+	Refusal wire.Error
+}
+
+func (e *RefusedError) Error() string { return "the node refused the connection" }
+
+// errNoTLS says that the handshake ended before the peer had shown a certificate.
+var errNoTLS = errors.New("the port does not speak TLS")
+
+// Dial connects and exchanges greetings. The caller must then run [Conn.Serve].
+func (d Dialer) Dial(ctx context.Context, endpoint Endpoint) (*Conn, error) {
+	// TLS comes first even on loopback, so that a node with TLS never gets the token in plaintext.
+	conn, err := d.dial(ctx, endpoint, endpoint.Security == Plain || endpoint.Security == Either && d.Identity == nil)
+	if errors.Is(err, errNoTLS) && endpoint.Security == Either && endpoint.IsLoopback() {
+		conn, err = d.dial(ctx, endpoint, true)
+	}
+	if err != nil {
+		return nil, fmt.Errorf("%s: %w", endpoint.Address(), err)
+	}
+	return conn, nil
+}
+
+func (d Dialer) dial(ctx context.Context, endpoint Endpoint, isPlain bool) (*Conn, error) {
+	errNotLoopback := errors.New("plaintext is for loopback only: name the cluster's CA to use TLS")
+	if isPlain && !endpoint.IsLoopback() {
+		return nil, errNotLoopback
+	}
+	if !isPlain && d.Identity == nil {
+		return nil, errors.New("an endpoint with a node id uses TLS: name the cluster's CA")
+	}
+	socket, err := (&net.Dialer{Timeout: dialPatience}).DialContext(ctx, "tcp", endpoint.Address())
+	if failed, ok := errors.AsType[*net.OpError](err); ok {
+		// The outer error only repeats the address.
+		return nil, failed.Err
+	} else if err != nil {
+		return nil, err
+	}
+	if isPlain && !socket.RemoteAddr().(*net.TCPAddr).IP.IsLoopback() {
+		socket.Close()
+		return nil, errNotLoopback
+	}
+	ctx, cancel := context.WithTimeout(ctx, ConnectPatience)
+	defer cancel()
+	stop := context.AfterFunc(ctx, func() { socket.Close() })
+	conn, err := d.open(socket, endpoint.Node, isPlain)
+	if !stop() {
+		conn, err = nil, errors.New("no greeting arrived in time")
+	}
+	if err != nil {
+		socket.Close()
+	}
+	return conn, err
+}
+
+func (d Dialer) open(socket net.Conn, node wire.NodeID, isPlain bool) (*Conn, error) {
+	stream := socket
+	if !isPlain {
+		secure := tls.Client(socket, d.Identity.config(&node))
+		if err := secure.Handshake(); isForeignProtocol(err) {
+			return nil, fmt.Errorf("%w: %v", errNoTLS, err)
+		} else if err != nil {
+			return nil, err
+		}
+		stream = secure
+	}
+	welcome, err := d.greet(stream)
+	switch {
+	case err == nil && node != wire.NodeID{} && welcome.Node != node:
+		return nil, fmt.Errorf("another node answered: %s", welcome.Node)
+	case err == nil:
+		return newConn(socket, stream, welcome), nil
+	case strings.HasSuffix(err.Error(), "tls: revoked certificate"):
+		// The package tls has no type for a received alert.
+		return nil, &RefusedError{&wire.UnauthenticatedError{Reason: wire.AccessRefusalRevoked}}
+	case isPlain && (isForeignProtocol(err) || errors.Is(err, wire.ErrMalformed)):
+		return nil, fmt.Errorf("no greeting in plaintext (%v): if the node uses TLS, name the cluster's CA", err)
+	}
+	return nil, err
+}
+
+// isForeignProtocol reports whether the peer has closed the connection or has answered in another protocol.
+func isForeignProtocol(err error) bool {
+	_, isNoRecord := errors.AsType[tls.RecordHeaderError](err)
+	failed, ok := errors.AsType[*net.OpError](err)
+	return isNoRecord || errors.Is(err, io.EOF) || ok && failed.Op == "read"
+}
+
+func (d Dialer) greet(stream net.Conn) (*wire.WelcomeGreeting, error) {
+	hello := &wire.HelloGreeting{
+		ProtocolMin: wire.ProtocolVersion,
+		ProtocolMax: wire.ProtocolVersion,
+		Features:    wire.Features,
+		Auth:        []byte(d.Token),
+	}
+	// If this write fails, the read may still find the alert that says why.
+	_, _ = stream.Write(wire.AppendGreeting(nil, hello))
+	body, err := wire.ReadBody(stream)
+	if err != nil {
+		return nil, err
+	}
+	greeting, err := wire.DecodeGreeting(body)
+	if err != nil {
+		return nil, err
+	}
+	if refused, ok := greeting.(*wire.RefusedGreeting); ok {
+		return nil, &RefusedError{refused.Error}
+	}
+	welcome, ok := greeting.(*wire.WelcomeGreeting)
+	if !ok || welcome.Protocol != wire.ProtocolVersion {
+		return nil, errors.New("the greeting is not a welcome for this protocol version")
+	}
+	return welcome, nil
+}

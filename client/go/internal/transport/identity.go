@@ -1,0 +1,147 @@
+package transport
+
+import (
+	"crypto/tls"
+	"crypto/x509"
+	"encoding/pem"
+	"errors"
+	"fmt"
+	"strings"
+
+	"kvorum.internal/kvorum.git/client/go/internal/textfile"
+	"kvorum.internal/kvorum.git/client/go/internal/wire"
+)
+
+const (
+	alpn           = "kvorum-client/1"
+	nodeNameSuffix = ".node.kvorum.internal"
+)
+
+// IdentityFiles are the paths of the PEM files of an [Identity].
+type IdentityFiles struct {
+	CA, Certificate, Key, Revoked string
+}
+
+// An Identity is the cluster's certificate authority, which is the only trusted root, and perhaps a client certificate.
+type Identity struct {
+	roots       *x509.CertPool
+	certificate tls.Certificate
+	// revoked holds serial numbers.
+	revoked map[string]bool
+}
+
+// Load reads the files. It returns nil if none is named.
+func (files IdentityFiles) Load() (*Identity, error) {
+	if files == (IdentityFiles{}) {
+		return nil, nil
+	}
+	if files.CA == "" || (files.Certificate == "") != (files.Key == "") {
+		return nil, errors.New("name the CA alone, or the CA, the certificate and the key; a revocation list needs the CA too")
+	}
+	identity := &Identity{roots: x509.NewCertPool(), revoked: map[string]bool{}}
+	authority, err := textfile.ReadPEM(files.CA)
+	if err != nil {
+		return nil, err
+	}
+	if !identity.roots.AppendCertsFromPEM(authority) {
+		return nil, fmt.Errorf("%s has no CA certificate: expected PEM from BEGIN CERTIFICATE to END CERTIFICATE", files.CA)
+	}
+	if files.Certificate != "" {
+		if identity.certificate, err = loadKeyPair(files.Certificate, files.Key); err != nil {
+			return nil, err
+		}
+	}
+	if files.Revoked != "" {
+		if err := identity.loadRevoked(files.Revoked); err != nil {
+			return nil, err
+		}
+	}
+	return identity, nil
+}
+
+func loadKeyPair(certificatePath, keyPath string) (tls.Certificate, error) {
+	certificate, certificateErr := textfile.ReadPEM(certificatePath)
+	key, keyErr := textfile.ReadPEM(keyPath)
+	if err := errors.Join(certificateErr, keyErr); err != nil {
+		return tls.Certificate{}, err
+	}
+	pair, err := tls.X509KeyPair(certificate, key)
+	if err != nil {
+		// The library's error may quote parts of the key's file.
+		return pair, fmt.Errorf("%s and %s must be a certificate and its own private key, in PEM", certificatePath, keyPath)
+	}
+	return pair, nil
+}
+
+// loadRevoked does not check the lists' signatures: the file is as trusted as that of the CA, and can only refuse more nodes.
+func (i *Identity) loadRevoked(path string) error {
+	text, err := textfile.ReadPEM(path)
+	if err != nil {
+		return err
+	}
+	lists := 0
+	for block, rest := pem.Decode(text); block != nil; block, rest = pem.Decode(rest) {
+		if block.Type != "X509 CRL" {
+			continue
+		}
+		list, err := x509.ParseRevocationList(block.Bytes)
+		if err != nil {
+			return fmt.Errorf("%s: the revocation list is damaged: %w", path, err)
+		}
+		for _, entry := range list.RevokedCertificateEntries {
+			i.revoked[entry.SerialNumber.String()] = true
+		}
+		lists++
+	}
+	// The PEM decoder passes over a damaged block in silence.
+	if lists == 0 || lists != strings.Count(string(text), "BEGIN X509 CRL") {
+		return fmt.Errorf("%s has no intact revocation list: expected PEM from BEGIN X509 CRL to END X509 CRL", path)
+	}
+	return nil
+}
+
+// config returns the settings for one connection to a node. If the node's id is zero, the handshake fills it in.
+func (i *Identity) config(node *wire.NodeID) *tls.Config {
+	config := &tls.Config{
+		MinVersion: tls.VersionTLS13,
+		NextProtos: []string{alpn},
+		// The built-in check needs the name in advance. VerifyConnection runs the same verifier, before the client sends its certificate.
+		InsecureSkipVerify:   true,
+		VerifyConnection:     func(state tls.ConnectionState) error { return i.verify(state.PeerCertificates, node) },
+		GetClientCertificate: func(*tls.CertificateRequestInfo) (*tls.Certificate, error) { return &i.certificate, nil },
+	}
+	if *node != (wire.NodeID{}) {
+		config.ServerName = node.String() + nodeNameSuffix
+	}
+	return config
+}
+
+func (i *Identity) verify(chain []*x509.Certificate, node *wire.NodeID) error {
+	leaf, intermediates := chain[0], x509.NewCertPool()
+	for _, certificate := range chain[1:] {
+		intermediates.AddCert(certificate)
+	}
+	if *node == (wire.NodeID{}) {
+		var ok bool
+		if *node, ok = certifiedNode(leaf); !ok {
+			return errors.New("its certificate is not that of a node")
+		}
+	}
+	options := x509.VerifyOptions{Roots: i.roots, Intermediates: intermediates, DNSName: node.String() + nodeNameSuffix}
+	if _, err := leaf.Verify(options); err != nil {
+		return err
+	}
+	if i.revoked[leaf.SerialNumber.String()] {
+		return errors.New("its certificate is revoked")
+	}
+	return nil
+}
+
+func certifiedNode(leaf *x509.Certificate) (wire.NodeID, bool) {
+	for _, name := range leaf.DNSNames {
+		if digits, ok := strings.CutSuffix(name, nodeNameSuffix); ok {
+			return parseNodeID(digits)
+		}
+	}
+	return wire.NodeID{}, false
+}

@@ -1,0 +1,132 @@
+package transport
+
+import (
+	"bufio"
+	"context"
+	"io"
+	"runtime"
+	"sync"
+
+	"kvorum.internal/kvorum.git/client/go/internal/pieces"
+	"kvorum.internal/kvorum.git/client/go/internal/wire"
+)
+
+const (
+	// readBytes lets one system call read hundreds of small answers.
+	readBytes = 64 << 10
+	// keptWriteBytes is the largest write buffer that is reused. One long batch must not take memory for good.
+	keptWriteBytes = 2 << 20
+)
+
+// Serve moves frames until the connection or the context ends.
+func (c *Conn) Serve(ctx context.Context) {
+	stop := context.AfterFunc(ctx, c.Close)
+	defer stop()
+	var writer sync.WaitGroup
+	writer.Go(c.writeFrames)
+	c.readFrames()
+	writer.Wait()
+}
+
+func (c *Conn) writeFrames() {
+	defer c.Close()
+	var spare []byte
+	for c.awaitFrames() {
+		// The callers that are ready to run add their frames first. That saves most system calls, and costs nothing if there are none.
+		runtime.Gosched()
+		frames, pieceFrame := c.takeFrames(spare)
+		if !c.write(frames) || !c.write(pieceFrame) {
+			return
+		}
+		pieces.Recycle(pieceFrame)
+		if spare = frames[:0]; cap(spare) > keptWriteBytes {
+			spare = nil
+		}
+	}
+}
+
+func (c *Conn) awaitFrames() (isOpen bool) {
+	c.mutex.Lock()
+	defer c.mutex.Unlock()
+	for !c.isClosed && len(c.frames) == 0 && len(c.pieceFrames) == 0 {
+		c.hasWork.Wait()
+	}
+	return !c.isClosed
+}
+
+// takeFrames takes only one piece, so that small requests overtake the others.
+func (c *Conn) takeFrames(spare []byte) (frames, pieceFrame []byte) {
+	c.mutex.Lock()
+	defer c.mutex.Unlock()
+	frames, c.frames = c.frames, spare
+	if len(c.pieceFrames) > 0 {
+		pieceFrame, c.pieceFrames[0] = c.pieceFrames[0], nil
+		c.pieceFrames = c.pieceFrames[1:]
+	}
+	return frames, pieceFrame
+}
+
+func (c *Conn) write(frames []byte) (ok bool) {
+	if len(frames) == 0 {
+		return true
+	}
+	_, err := c.stream.Write(frames)
+	return err == nil
+}
+
+// A listener counts the reads of a connection, so that an answer that arrives slowly is not taken for silence.
+type listener struct{ conn *Conn }
+
+func (l listener) Read(buffer []byte) (int, error) {
+	count, err := l.conn.stream.Read(buffer)
+	if count > 0 {
+		l.conn.heard.Add(1)
+	}
+	return count, err
+}
+
+// readFrames returns when the stream ends or is no longer made of frames.
+func (c *Conn) readFrames() {
+	defer c.Close()
+	source, header := bufio.NewReaderSize(listener{c}, readBytes), make([]byte, wire.HeaderBytes)
+	for {
+		if _, err := io.ReadFull(source, header); err != nil {
+			return
+		}
+		length, err := wire.BodyLength(header)
+		if err != nil {
+			return
+		}
+		body := newBody(length)
+		if _, err := io.ReadFull(source, body); err != nil {
+			return
+		}
+		id, err := wire.RequestID(body)
+		if err != nil {
+			return
+		}
+		if answers := c.takeWaiting(id); answers != nil {
+			answers <- Answer{Conn: c, Body: body}
+		}
+	}
+}
+
+// newBody borrows the buffer for an answer that may be a piece. A download recycles it, and other callers leave it to the collector.
+func newBody(length int) []byte {
+	if length > pieces.BufferBytes/2 && length <= pieces.BufferBytes {
+		return pieces.Borrow()[:length]
+	}
+	return make([]byte, length)
+}
+
+func (c *Conn) takeWaiting(id uint64) chan<- Answer {
+	c.mutex.Lock()
+	defer c.mutex.Unlock()
+	answers, isKnown := c.waiting[id]
+	if isKnown {
+		delete(c.waiting, id)
+		<-c.slots
+		c.closeIfRetired()
+	}
+	return answers
+}

@@ -1,0 +1,71 @@
+package kvorum
+
+import (
+	"context"
+
+	"kvorum.internal/kvorum.git/client/go/internal/cluster"
+	"kvorum.internal/kvorum.git/client/go/internal/transfer"
+	"kvorum.internal/kvorum.git/client/go/internal/wire"
+)
+
+// A KeyVersion is an entry in the history of a key. Its value has only metadata.
+type KeyVersion struct {
+	Value
+	// IsMarker marks a delete.
+	IsMarker bool
+	// IsNull marks the version that was written without versioning. The next such write replaces it.
+	IsNull bool
+}
+
+// Versions returns the versions and delete markers of a key in a consensus bucket, the newest first.
+func (b *Bucket) Versions(ctx context.Context, key string, options ...Option) ([]KeyVersion, error) {
+	told, _, err := b.getVersions(ctx, key, wire.Optional[uint64]{}, options)
+	if err != nil {
+		return nil, b.readError("list the versions of", key, err)
+	}
+	versions := make([]KeyVersion, len(told))
+	for index, version := range told {
+		versions[index] = KeyVersion{newValue(b.name, key, &version.Value), version.IsMarker, version.IsNull}
+	}
+	return versions, nil
+}
+
+// GetVersion reads the version with this revision. It fails with [ErrNoSuchVersion] if there is none, or if that is a delete marker.
+// A value over 1 MiB has no bytes: read it with [Bucket.OpenValue].
+func (b *Bucket) GetVersion(ctx context.Context, key string, revision uint64, options ...Option) (Value, error) {
+	told, s, err := b.getVersions(ctx, key, wire.Some(revision), options)
+	for _, version := range told {
+		if version.Value.Dot.Counter != revision || version.IsMarker {
+			continue
+		}
+		if err = transfer.Inline(ctx, b.cluster, b.name, key, &version.Value, s.timeout); err == nil {
+			return newValue(b.name, key, &version.Value), nil
+		}
+	}
+	if err == nil {
+		err = &cluster.Failure{Refusal: wire.ErrorNoSuchVersion}
+	}
+	return Value{}, b.readError("get a version of", key, err)
+}
+
+func (b *Bucket) getVersions(ctx context.Context, key string, wanted wire.Optional[uint64], options []Option) ([]wire.KeyVersion, settings, error) {
+	s, err := b.prepare(forVersions, key, options)
+	if err != nil {
+		return nil, s, err
+	}
+	told, err := b.do[*wire.VersionsResponse](ctx, &wire.GetVersionsRequest{Bucket: b.name, Key: key, Revision: wanted, Options: s.request}, &s)
+	if err != nil {
+		return nil, s, err
+	}
+	return told.Versions, s, nil
+}
+
+// DeleteVersion permanently removes a version or a delete marker. If it is the newest, the one before it becomes current.
+func (b *Bucket) DeleteVersion(ctx context.Context, key string, revision uint64, options ...Option) error {
+	s, err := b.prepare(forDeleteVersion, key, options)
+	request := &wire.EditVersionRequest{Bucket: b.name, Key: key, Revision: revision, Edit: wire.VersionEditRemove, Options: s.request}
+	if err == nil {
+		_, err = b.do[*wire.PutResponse](ctx, request, &s)
+	}
+	return b.writeError("delete a version of", key, &request.Options, err)
+}
