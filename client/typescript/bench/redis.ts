@@ -67,7 +67,7 @@ const openRedis = async (options: object) => {
   return stack.adopt(await createClient({ url: `redis://127.0.0.1:${port}`, ...options }).connect(), (client) => client.destroy());
 };
 // By default node-redis starts a timer for each command. The second client shows its cost without those.
-const redises = [await openRedis({}), await openRedis({ commandOptions: { timeout: 0 } })];
+const redises = [await openRedis({}), await openRedis({ commandOptions: { timeout: undefined } })];
 
 const senders: Record<string, Send[]> = {
   put: [(key) => bucket.put(key, VALUE), ...redises.map((redis) => (key: string) => redis.set(key, VALUE))],

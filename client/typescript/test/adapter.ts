@@ -81,8 +81,8 @@ const clientOf = (request: Request) => found(clients, request.client);
 const bucketOf = (request: Request) => clientOf(request).bucket(request.bucket);
 const leaseName = ({ client, bucket, key }: Request) => `${client} ${bucket} ${key}`;
 
-function readOptions({ r, w, strict, deadline_ms, session }: Request): kvorum.QuorumOptions {
-  const named = ifGiven(session, (name) => sessions.getOrInsertComputed(name, () => new kvorum.Session()));
+function readOptions({ client, r, w, strict, deadline_ms, session }: Request): kvorum.QuorumOptions {
+  const named = ifGiven(session, (name) => sessions.getOrInsertComputed(`${client} ${name}`, () => new kvorum.Session()));
   return { r, w, strict, timeoutMs: deadline_ms, session: named };
 }
 

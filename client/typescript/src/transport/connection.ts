@@ -1,6 +1,6 @@
 // A pipelined connection to one node: a greeting, then requests whose responses arrive in any order.
 
-import type { Socket } from "node:net";
+import type { OnReadOpts, Socket } from "node:net";
 import { ConnectionError, KvorumError, ProtocolError, TimeoutError } from "../errors.ts";
 import { errorOf, tooLarge } from "../failures.ts";
 import { within } from "../waiting.ts";
@@ -20,6 +20,9 @@ const IN_FLIGHT = 1024;
 const LAST_REQUEST_ID = 2 ** 30 - 1;
 
 const PROTOCOL = 1;
+
+/** All sockets read into this buffer. That is much cheaper than their stream interface, which allocates for each read. */
+const received = Buffer.allocUnsafeSlow(256 * 1024);
 
 /** One request on a connection. The connection calls `onAnswer` or `onLost` once, unless the exchange is cancelled first. */
 export interface Exchange {
@@ -43,8 +46,8 @@ export class Connection {
   heard = 0;
   isOpen = true;
   readonly isPlain: boolean;
+  readonly socket: Socket;
 
-  readonly #socket: Socket;
   readonly #writer: FrameWriter;
   readonly #sent = new Map<number, Exchange>();
   readonly #queued = new Set<Exchange>();
@@ -53,21 +56,24 @@ export class Connection {
   #lastId = 0;
   #isRetired = false;
 
-  constructor(socket: Socket) {
-    this.#socket = socket;
-    this.isPlain = !("encrypted" in socket);
-    this.#writer = new FrameWriter((bytes) => this.isOpen && socket.write(bytes));
+  constructor(createSocket: (onread: OnReadOpts) => Socket) {
     const reader = new FrameReader((body) => this.#deliver(body));
-    socket.on("data", (chunk: Buffer) => {
+    const callback = (length: number) => {
       this.heard++;
       try {
-        reader.push(chunk);
+        reader.push(received.subarray(0, length));
       } catch (error) {
         if (!(error instanceof MalformedError)) throw error;
         this.close(new Error(`its answer is malformed: ${error.message}`));
       }
-    });
+      return true;
+    };
+    const socket = createSocket({ buffer: received, callback });
+    this.socket = socket;
+    this.isPlain = !("encrypted" in socket);
+    this.#writer = new FrameWriter((bytes) => this.isOpen && socket.write(bytes));
     socket.on("error", (error) => this.close(error));
+    socket.on("end", () => this.close());
     socket.on("close", () => this.close());
   }
 
@@ -99,7 +105,8 @@ export class Connection {
 
   /** Forgets an exchange. A late response to it is dropped. */
   cancel(exchange: Exchange): void {
-    if (this.#sent.delete(exchange.requestId)) this.#useRoom();
+    // One signal may cancel many requests. Those that wait must not be sent in between, which would leave them in doubt.
+    if (this.#sent.delete(exchange.requestId)) queueMicrotask(() => this.#useRoom());
     else this.#queued.delete(exchange);
   }
 
@@ -131,7 +138,7 @@ export class Connection {
   close(reason?: Error): void {
     if (!this.isOpen) return;
     this.isOpen = false;
-    this.#socket.destroy();
+    this.socket.destroy();
     this.#greeting?.reject(reason ?? new Error("the connection ended before the greeting"));
     for (const exchange of this.#sent.values()) exchange.onLost();
     for (const exchange of this.#queued) exchange.onLost();

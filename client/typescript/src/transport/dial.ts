@@ -1,7 +1,7 @@
 // Opens a connection: plaintext on loopback, TLS everywhere else. The greeting, which holds the token, is sent after all checks.
 
 import { once } from "node:events";
-import { connect as connectTcp, type Socket } from "node:net";
+import { connect as connectTcp, type OnReadOpts, type Socket } from "node:net";
 import { connect as connectTls, TLSSocket } from "node:tls";
 import { addressOf, type Endpoint, isLoopback } from "../config/endpoint.ts";
 import { certifiedNode, type Identity, serverName } from "../config/identity.ts";
@@ -24,14 +24,14 @@ export async function dial(endpoint: Endpoint, { identity, token }: Credentials,
     if (endpoint.transport === "plain" && !isLocal) throw new Error("plaintext is allowed only on loopback");
     if (endpoint.transport !== "tls" && isLocal) {
       try {
-        return await open(() => connectTcp(endpoint.port, endpoint.host), endpoint, token, signal);
+        return await open((onread) => connectTcp({ host: endpoint.host, port: endpoint.port, onread }), endpoint, token, signal);
       } catch (error) {
         // A port that wants TLS ends a plaintext connection.
         if (identity === undefined || endpoint.transport === "plain" || error instanceof RequestError) throw error;
       }
     }
     if (identity === undefined) throw new Error("TLS needs the cluster's authority.pem: pass the option tls or configFile");
-    return await open(() => secureSocket(endpoint, identity), endpoint, token, signal);
+    return await open((onread) => secureSocket(endpoint, identity, onread), endpoint, token, signal);
   } catch (error) {
     const { message, code = "" } = error as NodeJS.ErrnoException;
     const isRevoked = code.endsWith("ALERT_CERTIFICATE_REVOKED");
@@ -42,10 +42,9 @@ export async function dial(endpoint: Endpoint, { identity, token }: Credentials,
   }
 }
 
-function secureSocket({ host, port, node }: Endpoint, identity: Identity): Socket {
+function secureSocket({ host, port, node }: Endpoint, identity: Identity, onread: OnReadOpts): Socket {
   return connectTls({
-    host,
-    port,
+    ...{ host, port, onread },
     ...(node !== undefined && { servername: serverName(node) }),
     secureContext: identity.context,
     ALPNProtocols: ["kvorum-client/1"],
@@ -55,19 +54,24 @@ function secureSocket({ host, port, node }: Endpoint, identity: Identity): Socke
   });
 }
 
-async function open(createSocket: () => Socket, endpoint: Endpoint, token: string, signal: AbortSignal): Promise<Connection> {
+async function open(
+  createSocket: (onread: OnReadOpts) => Socket,
+  endpoint: Endpoint,
+  token: string,
+  signal: AbortSignal,
+): Promise<Connection> {
   signal.throwIfAborted();
-  const socket = createSocket();
+  const connection = new Connection(createSocket);
+  const { socket } = connection;
   const abort = () => socket.destroy(new Error("connecting was cancelled"));
   const timer = setTimeout(() => socket.destroy(new Error(`no answer within ${CONNECT_MS} ms`)), CONNECT_MS);
   signal.addEventListener("abort", abort);
   try {
-    const connection = new Connection(socket);
     const isSecure = socket instanceof TLSSocket;
     await once(socket, isSecure ? "secureConnect" : "connect");
     if (!isSecure && !isLoopback(socket.remoteAddress ?? "")) throw new Error("plaintext is allowed only on loopback");
     socket.setNoDelay();
-    const expected = endpoint.node ?? (isSecure ? certifiedNode(socket.getPeerCertificate()) : undefined);
+    const expected = (isSecure ? certifiedNode(socket.getPeerCertificate()) : undefined) ?? endpoint.node;
     const { node } = await connection.greet(token);
     if (expected !== undefined && node !== expected) throw new Error(`another node answered: ${node}`);
     return connection;

@@ -46,7 +46,11 @@ export class FrameReader {
     this.#deliver = deliver;
   }
 
-  /** @throws MalformedError if a frame is too long. */
+  /**
+   * Copies what it needs, so the caller may reuse the chunk.
+   *
+   * @throws MalformedError if a frame is too long.
+   */
   push(received: Buffer): void {
     const chunk = this.#rest ? Buffer.concat([this.#rest, received]) : received;
     this.#rest = undefined;
@@ -55,16 +59,11 @@ export class FrameReader {
       const length = chunk.readUInt32BE(at);
       if (length > FRAME_BYTES) throw new read.MalformedError(`expected a frame of at most 16 MiB, not ${length} bytes`);
       at += LENGTH_BYTES;
-      if (chunk.length - at >= length) {
-        this.#deliver(chunk.subarray(at, at + length));
-        at += length;
-      } else {
-        this.#body = Buffer.allocUnsafe(length);
-        this.#filled = 0;
-        at = this.#fill(chunk, at);
-      }
+      this.#body = Buffer.allocUnsafe(length);
+      this.#filled = 0;
+      at = this.#fill(chunk, at);
     }
-    if (at < chunk.length) this.#rest = chunk.subarray(at);
+    if (at < chunk.length) this.#rest = Buffer.from(chunk.subarray(at));
   }
 
   /** Continues a body that spans several chunks. Returns the position after the bytes that it took. */

@@ -1,0 +1,152 @@
+// What a call reports when it is interrupted or refused, against a scripted node.
+
+import assert from "node:assert/strict";
+import { getEventListeners } from "node:events";
+import { test } from "node:test";
+import { dial } from "../src/transport/dial.ts";
+import { parseEndpoint } from "../src/config/endpoint.ts";
+import { connect, createOperationId, Session } from "../src/index.ts";
+import { failed, FakeNode, getDone, putDone, type Received } from "./fake-node.ts";
+
+const optionsOf = (put: Received | undefined) => put?.fields[4] as [Buffer, ...unknown[]];
+
+test("a write that is aborted before it is sent is not applied", async () => {
+  await using node = await FakeNode.start(({ answer }) => answer(getDone()));
+  await using client = await connect(node.endpoint);
+  const expected = { name: "AbortError", notApplied: true, cause: "enough" };
+  await assert.rejects(client.bucket().put("k", "v", { signal: AbortSignal.abort("enough") }), expected);
+  await client.bucket().get("k");
+  assert.equal(node.received.length, 1);
+});
+
+test("a write that is aborted or closed in flight is in doubt, and has its id", async () => {
+  for (const name of ["AbortError", "ClosedError"]) {
+    const stop = new AbortController();
+    await using node = await FakeNode.start(() => (name === "AbortError" ? stop.abort() : void client.close()));
+    await using client = await connect(node.endpoint);
+    const operationId = createOperationId();
+    const options = { signal: stop.signal, operationId };
+    await assert.rejects(client.bucket().put("k", "v", options), { name, notApplied: false, operationId });
+    assert.deepEqual(optionsOf(node.received[0])[0], operationId);
+  }
+});
+
+test("the caller's retry stays in doubt even if it is never sent", async () => {
+  await using node = await FakeNode.start(() => {});
+  const client = await connect(node.endpoint);
+  await client.close();
+  await assert.rejects(client.bucket().put("k", "v"), { name: "ClosedError", notApplied: true });
+  await assert.rejects(client.bucket().put("k", "v", { operationId: createOperationId(), retry: true }), { notApplied: false });
+});
+
+test("an unanswered write is in doubt, and an unanswered read is not", async () => {
+  await using node = await FakeNode.start(() => {});
+  await using client = await connect(node.endpoint);
+  await assert.rejects(client.bucket().put("k", "v", { timeoutMs: 20 }), { name: "OutcomeUnknownError", notApplied: false });
+  await assert.rejects(client.bucket().get("k", { timeoutMs: 20 }), { notApplied: true, operationId: undefined });
+});
+
+test("requests beyond a node's limit wait in the client, where they are not in doubt", async () => {
+  const full = Promise.withResolvers<void>();
+  await using node = await FakeNode.start(() => node.received.length === 1024 && full.resolve());
+  const client = await connect({ endpoints: node.endpoint, timeoutMs: 60_000 });
+  const puts = Promise.allSettled(Array.from({ length: 1100 }, () => client.bucket().put("k", "v")));
+  await full.promise;
+  await client.close();
+  const unsent = (await puts).filter((put) => put.status === "rejected" && (put.reason as { notApplied: boolean }).notApplied);
+  assert.equal(unsent.length, 1100 - 1024);
+});
+
+test("many calls share a signal, and leave no listener on it", async () => {
+  await using node = await FakeNode.start(({ answer }) => answer(putDone()));
+  await using client = await connect(node.endpoint);
+  const { signal } = new AbortController();
+  await Promise.all(Array.from({ length: 3000 }, () => client.bucket().put("k", "v", { signal })));
+  assert.equal(getEventListeners(signal, "abort").length, 0);
+});
+
+test("a stale operation gets a later time, but not once it is in doubt", async () => {
+  const stale = failed(34, 2n ** 55n);
+  const answers = [stale, putDone(), failed(3, Buffer.alloc(16)), stale];
+  await using node = await FakeNode.start(({ answer }) => answer(answers.shift() ?? putDone()));
+  await using client = await connect(node.endpoint);
+  await client.bucket("locks").put("k", "v");
+  const [first, second] = [optionsOf(node.received[0])[0], optionsOf(node.received[1])[0]];
+  assert.deepEqual([second.subarray(0, 9), second[9]], [first.subarray(0, 9), 0x80]);
+  await assert.rejects(client.bucket("locks").put("k", "v"), { code: "OutcomeUnknown", notApplied: false });
+});
+
+test("a failed condition settles a write in doubt", async () => {
+  const answers = [failed(3, Buffer.alloc(16)), failed(33, 2n ** 63n + 1n)];
+  await using node = await FakeNode.start(({ answer }) => answer(answers.shift() ?? putDone()));
+  await using client = await connect(node.endpoint);
+  await assert.rejects(client.bucket("locks").put("k", "v", { ifRevision: 0n }), { revision: 2n ** 63n + 1n, notApplied: true });
+});
+
+test("a batch repeats only its stale items, and its id determines theirs", async () => {
+  const done = [1, ...putDone().slice(1)];
+  const answers = [[done, [2, [34, 2n ** 55n]]], [done], [done, done]];
+  await using node = await FakeNode.start(({ answer }) => answer([14, answers.shift()]));
+  await using client = await connect(node.endpoint);
+  const [items, operationId] = [["a", "b"].map((key) => ({ key, value: "v" })), createOperationId()];
+  const outcomes = await client.bucket("locks").putMany(items, { operationId });
+  assert.ok(outcomes.length === 2 && outcomes.every(({ status }) => status === "fulfilled"));
+  await client.bucket("locks").putMany(items, { operationId, retry: true });
+  const [first = [], ...later] = node.received.map(({ fields }) => (fields[1] as Buffer[][]).map((item) => item[3]?.toString("hex", 0, 9)));
+  assert.notEqual(first[0], first[1]);
+  assert.deepEqual(later, [[first[1]], first]);
+});
+
+test("the calls of a session run one at a time, each with the token of the last", async () => {
+  await using node = await FakeNode.start(({ answer }) => answer([18, Buffer.from([node.received.length]), getDone()]));
+  await using client = await connect(node.endpoint);
+  const [session, stop] = [new Session(), new AbortController()];
+  const calls = [undefined, stop.signal, undefined, undefined].map((signal) => client.bucket().get("k", { session, signal }));
+  stop.abort();
+  await Promise.allSettled(calls);
+  const tokens = node.received.map(({ fields }) => (fields[0] as Buffer).toString("hex"));
+  assert.deepEqual([...tokens, session.token.toString("hex")], ["", "01", "02", "03"]);
+});
+
+test("bad arguments are refused with advice, and nothing is sent", async () => {
+  await using node = await FakeNode.start(() => {});
+  await using client = await connect(node.endpoint);
+  const bucket = client.bucket();
+  const wrong = (value: unknown) => value as never;
+  const calls: [Promise<unknown>, RegExp][] = [
+    [bucket.put("k", wrong({ a: 1 })), /string or a Uint8Array, not object/],
+    [bucket.put("\ud800", "v"), /surrogate/],
+    [bucket.put("k", "v", wrong({ ttl: 5 })), /no option "ttl".*ttlMs/],
+    [bucket.put("k", "v", { ttlMs: -1 }), /ttlMs must be a whole number/],
+    [bucket.put("k", "v", { context: wrong(null) }), /context must be the bytes/],
+    [bucket.put("k", "v", { ifRevision: 1n, sibling: true }), /only one of/],
+    [bucket.put("k", "v", { tags: wrong(new Map()) }), /plain object/],
+    [bucket.get("k", { timeoutMs: Infinity }), /1 to 60000/],
+    [bucket.get("k", { signal: wrong(new AbortController()) }), /must be an AbortSignal/],
+    [bucket.getMany("key"), /not a single string/],
+    [bucket.change("k", { increment: 2 ** 53 }), /a bigint from 2\^53 on/],
+    [bucket.change("k", wrong({ add: ["a"], remove: ["b"] })), /one of increment/],
+    [bucket.upload("k", "video.mp4"), /createReadStream/],
+    [bucket.acquireLease("k"), /rule consensus/],
+    [bucket.acquireLease("k", { ttlMs: 999 }), /from 1000/],
+    [client.createBucket("Carts"), /a-z 0-9/],
+    [client.createBucket("carts", { rule: wrong("toString") }), /rule must be one of/],
+  ];
+  await Promise.all(calls.map(([call, message]) => assert.rejects(call, { name: "ArgumentError", notApplied: true, message })));
+  await assert.rejects(bucket.putMany(Array.from({ length: 17 }, () => ({ key: "k", value: Buffer.alloc(2 ** 20) }))), {
+    name: "TooLargeError",
+    notApplied: true,
+  });
+  assert.deepEqual(node.received, []);
+});
+
+test("plaintext is refused beyond loopback", async () => {
+  // With the aborted signal, no socket is opened even if the check is broken.
+  const dialed = dial(parseEndpoint("plain://db1.invalid:7401"), { identity: undefined, token: "" }, AbortSignal.abort());
+  await assert.rejects(dialed, /plaintext is allowed only on loopback/);
+});
+
+test("a node of another cluster is refused", async () => {
+  await using node = await FakeNode.start(() => {});
+  await assert.rejects(connect({ endpoints: node.endpoint, cluster: "prod" }), { name: "ConnectionError", message: /fake, not prod/ });
+});

@@ -1,0 +1,116 @@
+import assert from "node:assert/strict";
+import { execFileSync } from "node:child_process";
+import { cpSync, mkdtempDisposableSync, readFileSync, writeFileSync } from "node:fs";
+import { tmpdir } from "node:os";
+import { join } from "node:path";
+import { after, test } from "node:test";
+import { addressOf, parseEndpoint } from "../src/config/endpoint.ts";
+import { type ConnectOptions, resolveSettings } from "../src/config/settings.ts";
+import { kvBinary } from "./dev-cluster.ts";
+
+const ID = "ab".repeat(16);
+const TOKEN = `kvorum_${"1".repeat(16)}_${"2".repeat(64)}`;
+
+const scratch = mkdtempDisposableSync(join(tmpdir(), "kvorum-"));
+after(() => scratch.remove());
+const issued = join(scratch.path, "cluster", "client");
+execFileSync(kvBinary(), ["cluster", "init", "--node", "n1=127.0.0.1:7400", "--out", join(scratch.path, "cluster")], { stdio: "ignore" });
+const pem = (name: string) => readFileSync(join(issued, name), "utf8");
+
+let homes = 0;
+
+/** Makes a config directory with the cluster's certificates and these files. Returns an environment that names it. */
+function home(files: Record<string, string | Buffer>): NodeJS.ProcessEnv {
+  const path = join(scratch.path, `home-${homes++}`);
+  cpSync(issued, join(path, "kvorum"), { recursive: true });
+  for (const [name, content] of Object.entries(files)) writeFileSync(join(path, "kvorum", name), content);
+  return { XDG_CONFIG_HOME: path };
+}
+
+const CONFIG = `cluster = "prod"\nendpoints = ["${ID}@db1:7401"]\nca = "authority.pem"\ntoken_file = "token"\n`;
+
+async function summary(options: ConnectOptions, environment: NodeJS.ProcessEnv) {
+  const { seeds, token, cluster } = await resolveSettings(options, environment);
+  return { seeds: seeds.map((seed) => `${seed.node ?? ""}@${addressOf(seed)}`), token, cluster };
+}
+
+test("endpoints are parsed in every documented form", () => {
+  assert.deepEqual(parseEndpoint("db1:7401"), { host: "db1", port: 7401, node: undefined, transport: undefined });
+  assert.deepEqual(parseEndpoint(` "QUIC://${ID.toUpperCase()}@[fd00::1]:1/" `), { host: "fd00::1", port: 1, node: ID, transport: "tls" });
+  assert.equal(parseEndpoint(`${ID}@db1:7401`).transport, "tls");
+  assert.equal(parseEndpoint(`plain://${ID}@localhost:7401`).transport, "plain");
+  for (const text of ["db1", "db1:0", "db1:65536", ":7401", "::1:7401", "http://db1:7401", "n1@db1:7401", "db1/a:7401"]) {
+    assert.throws(() => parseEndpoint(text), { name: "ArgumentError" }, text);
+  }
+});
+
+test("only the first source with endpoints is used", async () => {
+  const environment = home({ "config.toml": CONFIG, token: `"${TOKEN}"\r\n` });
+  const configured = { seeds: [`${ID}@db1:7401`], token: TOKEN, cluster: "prod" };
+  assert.deepEqual(await summary({}, environment), configured);
+  assert.deepEqual(await summary({}, { ...environment, KVORUM_ENDPOINTS: "db1:7401" }), configured);
+  const named = await summary({ endpoints: "db2:1, db3:1" }, { ...environment, KVORUM_ENDPOINTS: "db1:7401", KVORUM_TOKEN: TOKEN });
+  assert.deepEqual(named, { seeds: ["@db2:1", "@db3:1"], token: "", cluster: undefined });
+  assert.equal((await summary({}, {})).seeds[0], "@127.0.0.1:7401");
+});
+
+test("a token goes neither to an unlisted local node nor to a guessed port", async () => {
+  const environment = home({ "config.toml": CONFIG, token: TOKEN });
+  for (const local of ["127.0.0.1:7401", `plain://${ID}@127.0.0.1:7401`]) {
+    assert.equal((await summary({}, { ...environment, KVORUM_ENDPOINTS: local })).token, "");
+  }
+  const configFile = join(environment.XDG_CONFIG_HOME ?? "", "kvorum", "config.toml");
+  assert.equal((await summary({ endpoints: "127.0.0.1:7401", configFile }, {})).token, TOKEN);
+  await assert.rejects(summary({}, { KVORUM_TOKEN: TOKEN }), /needs an explicit endpoint/);
+});
+
+test("remembered members count until the endpoints are edited", async () => {
+  const other = `${"cd".repeat(16)}@db2:7401`;
+  const seeds = async (configured: string) => {
+    const members = `configured = ["${configured}"]\nmembers = ["${ID}@db1:7401", "${other}", "db3:7401"]`;
+    return (await summary({}, home({ "config.toml": CONFIG, token: TOKEN, "config.toml.members": members }))).seeds;
+  };
+  assert.deepEqual(await seeds(`${ID}@db1:7401`), [`${ID}@db1:7401`, other]);
+  assert.deepEqual(await seeds(`${ID}@db9:7401`), [`${ID}@db1:7401`]);
+});
+
+test("files are read in every documented encoding", async () => {
+  const utf16 = (text: string) => Buffer.from(`\ufeff${text.replaceAll("\n", "\r\n")}`, "utf16le");
+  const forms = [
+    utf16,
+    (text: string) => utf16(text).swap16(),
+    (text: string) => `\ufeff${text.replaceAll("\n", "\n  ")}`,
+    (text: string) => (text.startsWith("-----") ? JSON.stringify(text) : text),
+    (text: string) => (text.startsWith("-----") ? text.replaceAll("\n", " ") : text),
+  ];
+  for (const form of forms) {
+    const files = Object.fromEntries(["config.toml", "authority.pem", "client.pem", "client.key"].map((name) => [name, form(pem(name))]));
+    const { identity, cluster } = await resolveSettings({}, home(files));
+    assert.deepEqual([identity !== undefined, cluster], [true, "kvorum"]);
+  }
+});
+
+test("errors name the setting, and show no secret", async () => {
+  const [ca, cert, key] = [pem("authority.pem"), pem("client.pem"), pem("client.key")];
+  const cases: [ConnectOptions, NodeJS.ProcessEnv, RegExp][] = [
+    [{ endpoints: TOKEN }, {}, /port from 1 to 65535/],
+    [{ endpoints: `ada:${TOKEN}@db1:7401` }, {}, /node id/],
+    [{ endpoints: [] }, {}, /no endpoint/],
+    [{ endpoint: "db1:1" } as ConnectOptions, {}, /no option "endpoint"/],
+    [{}, { KVORUM_ENDPOINTS: "db1:1", KVORUM_TOKEN: `${TOKEN}0` }, /KVORUM_TOKEN is not an access token/],
+    [{}, home({ "config.toml": `token_file = ${TOKEN}` }), /config.toml is not valid TOML: see line 1/],
+    [{}, home({ "config.toml": `token = "${TOKEN}"` }), /no setting "token"/],
+    [{}, home({ "config.toml": `endpoints = ["db1:1"]\ntoken_file = "${TOKEN}"` }), /cannot be read/],
+    [{}, home({ "config.toml": `ca = "authority.pem"\nkey = """${key}"""` }), /cannot be read/],
+    [{ endpoints: "db1:1", tls: { ca: "authority.pem" } }, {}, /tls.ca must contain PEM text/],
+    [{ endpoints: "db1:1", tls: { ca, cert } }, {}, /belong together/],
+    [{ endpoints: "db1:1", tls: { ca, cert: ca, key } }, {}, /tls.key is not the key/],
+    [{ endpoints: "db1:1", tls: { ca, crl: ca.replaceAll("CERTIFICATE", "X509 CRL").replace(/\n.*\n/, "\n") } }, {}, /tls.crl is damaged/],
+  ];
+  for (const [options, environment, expected] of cases) {
+    await assert.rejects(resolveSettings(options, environment), ({ name, message }: Error) => {
+      assert.match(message, expected);
+      return name === "ArgumentError" && !message.includes("2".repeat(8)) && !message.includes(key.slice(40, 60));
+    });
+  }
+});

@@ -1,0 +1,125 @@
+// Uploads and downloads that go wrong, against a scripted node.
+
+import assert from "node:assert/strict";
+import { Readable } from "node:stream";
+import { text } from "node:stream/consumers";
+import { test } from "node:test";
+import { hash16 } from "../src/blake3.ts";
+import { connect } from "../src/index.ts";
+import { partHash } from "../src/large/pieces.ts";
+import { failed, FakeNode, getDone, putDone, type Received, TAGS } from "./fake-node.ts";
+
+const [DISCARD, ABORT] = [83, 56];
+const MIB = 2 ** 20;
+const CODING = [1, 1, MIB];
+
+/** Four and a half pieces, each with its own content. */
+const VALUE = Buffer.concat([1, 2, 3, 4, 5].map((byte) => Buffer.alloc(MIB, byte))).subarray(0, 4.5 * MIB);
+
+/** Serves uploads. `intervene` returns true for a request that it has handled. */
+function uploads(pieces: Buffer[], intervene: (request: Received) => boolean): (request: Received) => void {
+  return (request) => {
+    const { tag, fields, answer } = request;
+    if (intervene(request)) return;
+    if (tag === TAGS.place) pieces.length = 0;
+    if (tag === TAGS.place) return answer([tag, [1, 0, 0, CODING, []]]);
+    if (tag === TAGS.piece) return answer([tag, hash16((pieces[fields[4] as number] = fields[5] as Buffer))]);
+    if (tag === TAGS.seal) return answer([tag, [1, 0, CODING, fields[4], partHash(pieces.map(hash16))]]);
+    answer(tag === DISCARD ? [2] : putDone());
+  };
+}
+
+/** Answers the first request with this tag. */
+function answerFirst(tag: number, response: unknown[]): (request: Received) => boolean {
+  let isDone = false;
+  return (request) => {
+    if (isDone || request.tag !== tag) return false;
+    request.answer(response);
+    return (isDone = true);
+  };
+}
+
+test("a part of a stream is sent again after any of its steps has failed", async () => {
+  const faults = [
+    answerFirst(TAGS.piece, [TAGS.piece, Buffer.alloc(16)]),
+    answerFirst(TAGS.seal, [TAGS.seal, [1, 0, CODING, VALUE.length, Buffer.alloc(16)]]),
+    answerFirst(TAGS.finish, failed(28, [0])),
+  ];
+  for (const fault of faults) {
+    const pieces: Buffer[] = [];
+    await using node = await FakeNode.start(uploads(pieces, fault));
+    await using client = await connect(node.endpoint);
+    await client.bucket().upload("k", Readable.from([VALUE.subarray(0, 100), VALUE.subarray(100)]));
+    assert.equal(node.tags.filter((tag) => tag === TAGS.place).length, 2);
+    assert.ok(Buffer.concat(pieces).equals(VALUE));
+  }
+});
+
+test("an upload whose source fails, or that is aborted or closed, frees its parts", async () => {
+  for (const name of ["SourceError", "AbortError", "ClosedError"]) {
+    const [stop, source] = [new AbortController(), new Readable({ read() {} })];
+    const interrupt = ({ tag }: Received) => {
+      if (tag !== TAGS.piece) return false;
+      if (name === "SourceError") source.destroy(new Error("the disk is gone"));
+      else if (name === "AbortError") stop.abort();
+      else void client.close();
+      return false;
+    };
+    await using node = await FakeNode.start(uploads([], interrupt));
+    await using client = await connect(node.endpoint);
+    source.push(VALUE);
+    await assert.rejects(client.bucket().upload("k", source, { signal: stop.signal }), { name, notApplied: true });
+    assert.deepEqual([node.tags.slice(-2), source.destroyed], [[DISCARD, ABORT], true]);
+  }
+});
+
+test("parts are never discarded once a finish was sent", async () => {
+  await using refusing = await FakeNode.start(uploads([], answerFirst(TAGS.finish, failed(33, 5))));
+  await using client = await connect(refusing.endpoint);
+  await assert.rejects(client.bucket().put("k", VALUE), { name: "ConditionFailedError" });
+  assert.deepEqual(refusing.tags.slice(-2), [TAGS.finish, ABORT]);
+
+  const stop = new AbortController();
+  const abortAtFinish = ({ tag }: Received) => {
+    if (tag === TAGS.finish) stop.abort();
+    return tag === TAGS.finish;
+  };
+  await using silent = await FakeNode.start(uploads([], abortAtFinish));
+  await using other = await connect(silent.endpoint);
+  await assert.rejects(other.bucket().put("k", VALUE, { signal: stop.signal }), { name: "AbortError", notApplied: false });
+  assert.equal(silent.tags.at(-1), TAGS.finish);
+});
+
+test("a put that needs an upload finishes with one bit of its id flipped", async () => {
+  await using node = await FakeNode.start(uploads([], answerFirst(TAGS.put, failed(39))));
+  await using client = await connect(node.endpoint);
+  await client.bucket("locks").put("k", "v", { operationId: Buffer.alloc(16, 2) });
+  const [id] = node.received.at(-1)?.fields[5] as [Buffer];
+  assert.equal(id.toString("hex"), "02020202020202030202020202020202");
+});
+
+test("a corrupt download fails before its last piece", async () => {
+  const pieces = ["hell", "o"].map((piece) => Buffer.from(piece));
+  let served = "hello";
+  await using node = await FakeNode.start(({ tag, fields, answer }) => {
+    const part = [1, 0, [1, 1, 4], 5, partHash(pieces.map(hash16))];
+    if (tag === TAGS.get) return answer(getDone([[7, 1], Buffer.alloc(0), null, [[part]]]));
+    const [offset, length] = fields.slice(4) as [number, number];
+    answer([TAGS.range, Buffer.from(served.slice(offset, offset + length))]);
+  });
+  await using client = await connect(node.endpoint);
+  assert.equal(await text(client.bucket().download("k")), "hello");
+  served = "jello";
+  await assert.rejects(text(client.bucket().download("k")), { code: "Damaged" });
+});
+
+test("a download names a missing key, siblings and an abort", async () => {
+  const sibling = [[7, 1], Buffer.from("v")];
+  const answers = [getDone(), getDone(sibling, sibling)];
+  const stop = new AbortController();
+  await using node = await FakeNode.start(({ answer }) => (answers.length > 0 ? answer(answers.shift() ?? []) : stop.abort()));
+  await using client = await connect(node.endpoint);
+  for (const name of ["NoSuchKeyError", "SiblingsError", "AbortError"]) {
+    await assert.rejects(text(client.bucket().download("k", { signal: stop.signal })), { name });
+  }
+});
