@@ -1,5 +1,7 @@
 // The public API of the package.
 
+/// <reference types="node" preserve="true" />
+
 export type { BucketSettings, CreateBucketOptions, MergeRule } from "./bucket-settings.ts";
 export type { Bucket } from "./bucket.ts";
 export { type Client, connect } from "./client.ts";

@@ -15,7 +15,7 @@ export function kvBinary(): string {
 
 export async function startCluster(): Promise<DevCluster> {
   const options = ["--nodes", "3", "--port-base", "0", "--json", "--log-level", "error"];
-  const child = spawn(kvBinary(), ["dev", ...options], { stdio: ["ignore", "pipe", "inherit"] });
+  const child = spawn(kvBinary(), ["dev", ...options], { stdio: ["ignore", "pipe", "ignore"] });
   const exited = once(child, "exit");
   process.on("exit", () => child.kill());
   const stop = async () => {

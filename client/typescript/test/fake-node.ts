@@ -8,7 +8,7 @@ export interface Received {
   tag: number;
   /** The fields after the request id. */
   fields: unknown[];
-  answer(choice: unknown[]): void;
+  answer: (choice: unknown[]) => void;
 }
 
 export const TAGS = { put: 10, get: 11, delete: 12, batchPut: 14, begin: 50, place: 51, piece: 52, seal: 53, finish: 55, range: 57 };

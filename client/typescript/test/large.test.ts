@@ -94,8 +94,8 @@ test("a put that needs an upload finishes with one bit of its id flipped", async
   await using node = await FakeNode.start(uploads([], answerFirst(TAGS.put, failed(39))));
   await using client = await connect(node.endpoint);
   await client.bucket("locks").put("k", "v", { operationId: Buffer.alloc(16, 2) });
-  const [id] = node.received.at(-1)?.fields[5] as [Buffer];
-  assert.equal(id.toString("hex"), "02020202020202030202020202020202");
+  const options = node.received.at(-1)?.fields[5] as Buffer[];
+  assert.equal(options[0]?.toString("hex"), "02020202020202030202020202020202");
 });
 
 test("a corrupt download fails before its last piece", async () => {

@@ -40,7 +40,7 @@ function* rangesOf(parts: readonly Part[], start: number, end: number): Generato
 }
 
 /** The bytes of a version from `start` to `end`, in pieces of up to 4 MiB. */
-export async function* piecesOf(location: Location, version: Version, call: Call, start = 0, end = Infinity): AsyncGenerator<Buffer> {
+export async function* piecesOf(location: Location, version: Version, call: Call, start = 0, end = Infinity): AsyncGenerator<Buffer, void> {
   const { cluster, bucket, key } = location;
   if (version.manifest === null) {
     if (version.value.length < version.size) throw new ArgumentError("This version has no bytes. Pass one from get() or getVersion().");
@@ -83,7 +83,7 @@ export async function inlined(location: Location, version: Version, call: Call):
 }
 
 /** A stream of the pieces. Destroying it aborts the signal, so that no request outlasts it. */
-export function streamOf(outer: AbortSignal | undefined, open: (signal: AbortSignal) => AsyncGenerator<Buffer>): Readable {
+export function streamOf(outer: AbortSignal | undefined, open: (signal: AbortSignal) => AsyncGenerator<Buffer, void>): Readable {
   const stop = new AbortController();
   const pieces = open(stop.signal);
   const abort = () => outer && stream.destroy(new AbortError(outer));

@@ -2,7 +2,7 @@
 
 import { once } from "node:events";
 import { connect as connectTcp, type OnReadOpts, type Socket } from "node:net";
-import { connect as connectTls, TLSSocket } from "node:tls";
+import { connect as connectTls, type ConnectionOptions, TLSSocket } from "node:tls";
 import { addressOf, type Endpoint, isLoopback } from "../config/endpoint.ts";
 import { certifiedNode, type Identity, serverName } from "../config/identity.ts";
 import { ConnectionError, RequestError } from "../errors.ts";
@@ -43,15 +43,19 @@ export async function dial(endpoint: Endpoint, { identity, token }: Credentials,
 }
 
 function secureSocket({ host, port, node }: Endpoint, identity: Identity, onread: OnReadOpts): Socket {
-  return connectTls({
-    ...{ host, port, onread },
+  // node:tls documents the option onread, but its declarations lack it.
+  const options: ConnectionOptions & { onread: OnReadOpts } = {
+    host,
+    port,
+    onread,
     ...(node !== undefined && { servername: serverName(node) }),
     secureContext: identity.context,
     ALPNProtocols: ["kvorum-client/1"],
     // Without this, NODE_TLS_REJECT_UNAUTHORIZED could turn the checks off.
     rejectUnauthorized: true,
     checkServerIdentity: (_, certificate) => identity.check(certificate, node),
-  });
+  };
+  return connectTls(options);
 }
 
 async function open(
