@@ -1,0 +1,113 @@
+package discovery
+
+import (
+	"encoding/binary"
+	"os"
+	"path/filepath"
+	"slices"
+	"strings"
+	"testing"
+	"unicode/utf16"
+
+	"kvorum.internal/kvorum.git/client/go/internal/transport"
+)
+
+const (
+	listed     = "01000000000000000000000000000000@127.0.0.1:1"
+	remembered = "02000000000000000000000000000000@db2:2"
+	config     = "cluster = 'prod'\r\nca = 'ca.pem'\r\ntoken_file = 'token'\r\nendpoints = ['" + listed + "']\r\n"
+)
+
+var token = "kvorum_0123456789abcdef_" + strings.Repeat("5ec2", 16)
+
+// setUp sets the variables, writes the files of the usual config folder, and returns that folder.
+func setUp(t *testing.T, endpoints, token string, files map[string]string) string {
+	home := t.TempDir()
+	t.Setenv("XDG_CONFIG_HOME", home)
+	t.Setenv(endpointsVariable, endpoints)
+	t.Setenv(tokenVariable, token)
+	folder := filepath.Join(home, "kvorum")
+	os.Mkdir(folder, 0o700)
+	for name, text := range files {
+		if err := os.WriteFile(filepath.Join(folder, name), []byte(text), 0o600); err != nil {
+			t.Fatal(err)
+		}
+	}
+	return folder
+}
+
+func expect(t *testing.T, given Settings, path, endpoints, token, cluster string) Settings {
+	t.Helper()
+	found, err := Complete(given, path)
+	want, _ := transport.ParseEndpoints(endpoints)
+	if err != nil || !slices.Equal(found.Endpoints, want) || found.Token != token || found.Cluster != cluster {
+		t.Errorf("found %+v, %v", found, err)
+	}
+	return found
+}
+
+func TestTheConfigFileIsReadInEveryEncoding(t *testing.T) {
+	wide := func(order binary.ByteOrder) func(string) string {
+		return func(text string) string {
+			encoded, _ := binary.Append(nil, order, utf16.Encode([]rune("\ufeff"+text)))
+			return string(encoded)
+		}
+	}
+	marked := func(text string) string { return "\ufeff" + text }
+	for _, encode := range []func(string) string{strings.Clone, marked, wide(binary.LittleEndian), wide(binary.BigEndian)} {
+		folder := setUp(t, "", "", map[string]string{"config.toml": encode(config), "token": encode(` "` + token + "\"\r\n")})
+		if found := expect(t, Settings{}, "", listed, token, "prod"); found.Identity.CA != filepath.Join(folder, "ca.pem") {
+			t.Errorf("the CA is %s", found.Identity.CA)
+		}
+	}
+}
+
+func TestRememberedMembersCountUntilTheEndpointsAreEdited(t *testing.T) {
+	for configured, want := range map[string]string{listed: listed + "," + remembered, "db9:9": listed} {
+		members := "configured = ['" + configured + "']\nmembers = ['" + listed + "', '" + remembered + "', 'db3:3']"
+		setUp(t, "", "", map[string]string{"config.toml": config, "token": token, "config.toml.members": members})
+		expect(t, Settings{}, "", want, token, "prod")
+	}
+}
+
+func TestTheFilesTokenGoesOnlyToListedOrVerifiedNodes(t *testing.T) {
+	files := map[string]string{"config.toml": config, "token": token}
+	setUp(t, "127.0.0.1:1, db5:5", "", files)
+	expect(t, Settings{}, "", listed+",db5:5", token, "prod")
+	folder := setUp(t, "127.0.0.1:5", "", files)
+	expect(t, Settings{}, "", "127.0.0.1:5", "", "")
+	expect(t, Settings{}, filepath.Join(folder, "config.toml"), "127.0.0.1:5", token, "prod")
+}
+
+func TestGivenEndpointsIgnoreTheEnvironment(t *testing.T) {
+	setUp(t, "db5:5", token, map[string]string{"config.toml": "not TOML"})
+	expect(t, Settings{Endpoints: []transport.Endpoint{{Host: "db1", Port: 1}}}, "", "db1:1", "", "")
+}
+
+func TestNoTokenGoesToAGuessedPort(t *testing.T) {
+	setUp(t, "", "", nil)
+	if found, err := Complete(Settings{}, ""); err != nil || found.Endpoints[0].Address() != "127.0.0.1:7401" {
+		t.Errorf("found %+v, %v", found, err)
+	}
+	setUp(t, "", token, nil)
+	if _, err := Complete(Settings{}, ""); err == nil {
+		t.Error("a token was accepted without an endpoint")
+	}
+}
+
+func TestAWrongSettingIsExplainedWithoutItsSecret(t *testing.T) {
+	for text, advice := range map[string]string{
+		"token = '" + token + "'":      "line 1 has an unknown setting",
+		"\nca = " + token:              "line 2 is not valid TOML",
+		"endpoints = '" + token + "'":  "wrong type",
+		"token_file = '" + token + "'": "must name a file",
+		config:                         "not an access token",
+		"cluster = '\xff'":             "save it as UTF-8",
+	} {
+		folder := setUp(t, "", "", map[string]string{"config.toml": text, "token": token + "0"})
+		_, err := Complete(Settings{}, "")
+		if err == nil || !strings.Contains(err.Error(), advice) || !strings.Contains(err.Error(), folder) || strings.Contains(err.Error(), "5ec2") {
+			t.Errorf("%s: %v", text, err)
+		}
+	}
+}
