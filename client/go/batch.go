@@ -161,7 +161,9 @@ func retimeStale(whole *wire.BatchPutRequest, outcomes []putOutcome, took time.D
 	return stale, places
 }
 
-func (b *Bucket) sendBatch(ctx context.Context, request *wire.BatchPutRequest, timeout time.Duration, session *Session) ([]putOutcome, error) {
+func (b *Bucket) sendBatch(
+	ctx context.Context, request *wire.BatchPutRequest, timeout time.Duration, session *Session,
+) ([]putOutcome, error) {
 	call := cluster.Call{Request: request, Timeout: timeout}
 	response, err := b.call[*wire.BatchPutResponse](ctx, &call, session)
 	if err != nil {

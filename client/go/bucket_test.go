@@ -84,7 +84,8 @@ func TestUpdateStartsOverKeepsMetadataAndStopsAtTheCallersError(t *testing.T) {
 	}))
 	own := errors.New("not today")
 	expectError(t, errorOf(bucket.Update(ctx, key, func([]byte) ([]byte, error) { return nil, own })), own)
-	if value := must(bucket.Get(ctx, key)).Values[0]; string(value.Bytes) != "!" || value.ContentType != "text/plain" || len(value.Tags) != 1 {
+	value := must(bucket.Get(ctx, key)).Values[0]
+	if string(value.Bytes) != "!" || value.ContentType != "text/plain" || len(value.Tags) != 1 {
 		t.Errorf("the value is %+v", value)
 	}
 }
@@ -93,7 +94,10 @@ func TestAFailedBatchIsRetriedUnderOneID(t *testing.T) {
 	t.Parallel()
 	relay, client := startRelay(t)
 	ctx, bucket := t.Context(), client.Bucket("default")
-	items := []BatchItem{{newKey(t), []byte("a"), []Option{AsSibling()}}, {newKey(t), []byte("b"), []Option{AsSibling(), WithContentType("x/y")}}}
+	items := []BatchItem{
+		{newKey(t), []byte("a"), []Option{AsSibling()}},
+		{newKey(t), []byte("b"), []Option{AsSibling(), WithContentType("x/y")}},
+	}
 	relay.once(func(e *exchange, _ *wire.BatchPutRequest) {
 		e.forward()
 		e.answer(wire.ResponseDone)

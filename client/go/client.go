@@ -3,6 +3,7 @@ package kvorum
 import (
 	"cmp"
 	"context"
+	"errors"
 	"fmt"
 	"strings"
 	"time"
@@ -75,7 +76,7 @@ func (c Config) resolve() (resolved cluster.Config, origin string, err error) {
 	}
 	if len(c.Endpoints) > 0 && len(given.Endpoints) == 0 {
 		// An unset variable must not lead to the cluster of the config file.
-		return resolved, "", fmt.Errorf("Config.Endpoints has only empty texts: give HOST:PORT, or leave it nil to find the cluster as kv does")
+		return resolved, "", errors.New("Config.Endpoints has only empty texts: give HOST:PORT, or nil to search as kv does")
 	}
 	found, err := discovery.Complete(given, c.File)
 	if err != nil {
@@ -92,7 +93,8 @@ func isValidTimeout(timeout time.Duration) bool {
 
 // Close closes all connections, and waits for the client's goroutines. It always returns nil, and may be called again.
 //
-// Calls in progress and later ones fail with [ErrClosed]. Watches end. Leases are lost, and stay held until they expire: release them first.
+// Calls in progress and later ones fail with [ErrClosed]. Watches end.
+// Leases are lost, and stay held until they expire: release them first.
 func (c *Client) Close() error {
 	c.cluster.Close()
 	return nil

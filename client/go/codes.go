@@ -7,7 +7,7 @@ import "fmt"
 // The client retries what can succeed later, so a caller sees such a code only after the retries have failed too.
 type Code int
 
-// The codes that an application can get. Nothing was applied, unless the comment says otherwise.
+// The codes that an application can get. Nothing was applied, unless the error also matches [ErrOutcomeUnknown].
 const (
 	// ErrUnavailable says that too few owners could be reached.
 	ErrUnavailable Code = 1

@@ -15,7 +15,7 @@ import (
 const (
 	// leasePoll is the mean pause between attempts to take or renew a lease.
 	leasePoll = 200 * time.Millisecond
-	// The shares of the time to live after which a lease is renewed, and lost. The rest is for the holder to stop, and for the nodes' clocks.
+	// The shares of the time to live after which a lease is renewed, and lost. The rest is a margin, also for the nodes' clocks.
 	renewAt = 0.25
 	loseAt  = 0.7
 )

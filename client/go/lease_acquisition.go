@@ -55,7 +55,12 @@ func (b *Bucket) acquire(ctx context.Context, key string, waits bool, options []
 	}
 	lease.end(nil)
 	failure := newError(subject{op: "acquire", bucket: b.name, key: key, isWrite: true}, b.cluster, err)
-	failure.MaybeApplied = !a.abandon(ctx)
+	if isClean := a.abandon(ctx); !isClean {
+		failure.MaybeApplied, failure.Code = true, cmp.Or(failure.Code, ErrOutcomeUnknown)
+	} else if failure.MaybeApplied {
+		// What the write may have done is undone.
+		failure.MaybeApplied, failure.Code, failure.Refusal = false, failure.Refusal, 0
+	}
 	return nil, failure
 }
 

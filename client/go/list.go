@@ -76,7 +76,8 @@ func (b *Bucket) page(ctx context.Context, prefix string, s *settings) (Page, er
 	}
 	page := Page{Next: told.Next.Value, Uncovered: len(told.Uncovered)}
 	for _, item := range told.Items {
-		page.Entries = append(page.Entries, Entry{Key: item.Key, Siblings: int(item.Siblings), Size: int64(min(item.ValueBytes, math.MaxInt64))})
+		size := int64(min(item.ValueBytes, math.MaxInt64))
+		page.Entries = append(page.Entries, Entry{Key: item.Key, Siblings: int(item.Siblings), Size: size})
 	}
 	for _, common := range told.Prefixes {
 		page.Entries = append(page.Entries, Entry{Key: common, IsPrefix: true})

@@ -152,7 +152,9 @@ func withID(name string, id OperationID, isRetry bool) Option {
 	if id == (OperationID{}) {
 		return refuse(name, invalid("the operation id is zero: use that of an error, or one from NewOperationID"))
 	}
-	return set(name, forWrites|forDeleteVersion, func(s *settings) { s.request.Operation, s.request.Retry = id, s.request.Retry || isRetry })
+	return set(name, forWrites|forDeleteVersion, func(s *settings) {
+		s.request.Operation, s.request.Retry = id, s.request.Retry || isRetry
+	})
 }
 
 // Replacing makes a put or delete replace exactly the values that were read or written with this causal context, which may be none.

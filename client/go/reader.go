@@ -16,6 +16,8 @@ import (
 // Read fetches a few megabytes ahead. It verifies the hash of each part of 64 MiB that it reads from start to end, before it returns
 // that part's last bytes. So only reaching io.EOF proves a value intact. If the value is replaced meanwhile, reads fail with [ErrReplaced].
 //
+// For a range within a part, only the nodes verify the hashes.
+//
 // It is safe for concurrent use, and calls of ReadAt run in parallel.
 type Reader struct {
 	bucket  *Bucket
@@ -171,7 +173,9 @@ func (r *Reader) Seek(offset int64, whence int) (int64, error) {
 	if !isKnown || target < 0 {
 		return 0, r.readError(invalid("cannot seek to %d with the whence %d", offset, whence))
 	}
-	if ahead := target - r.position; ahead >= 0 && ahead <= int64(len(r.unread)) {
+	// Asking for the position does not clear an error.
+	isQuery := whence == io.SeekCurrent && offset == 0
+	if ahead := target - r.position; isQuery || r.err == nil && ahead >= 0 && ahead <= int64(len(r.unread)) {
 		r.advance(int(ahead))
 	} else {
 		r.stopDownload()

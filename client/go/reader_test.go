@@ -90,7 +90,8 @@ func TestAnUploadRecoversFromAFailedStep(t *testing.T) {
 		key, placed := newKey(t), len(relay.requests[*wire.PlacePartRequest]())
 		plant()
 		must(bucket.Upload(ctx, key, stream(content)))
-		if len(relay.requests[*wire.PlacePartRequest]()) < placed+2 || !bytes.Equal(must(io.ReadAll(must(bucket.Open(ctx, key)))), content) {
+		stored := must(io.ReadAll(must(bucket.Open(ctx, key))))
+		if len(relay.requests[*wire.PlacePartRequest]()) < placed+2 || !bytes.Equal(stored, content) {
 			t.Errorf("%s: the part was not sent again intact", name)
 		}
 	}

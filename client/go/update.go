@@ -24,7 +24,9 @@ const (
 // siblings if the key has no value. If it fails, nothing is written and its error is returned, wrapped.
 //
 // A concurrent write is not lost: it remains as a sibling for the next Merge. The new value has only the metadata in the options.
-func (b *Bucket) Merge(ctx context.Context, key string, merge func(siblings [][]byte) ([]byte, error), options ...Option) (WriteResult, error) {
+func (b *Bucket) Merge(
+	ctx context.Context, key string, merge func(siblings [][]byte) ([]byte, error), options ...Option,
+) (WriteResult, error) {
 	s, err := b.prepare(forMerge, key, options)
 	var read ReadResult
 	if err == nil {
@@ -84,7 +86,9 @@ func (b *Bucket) Update(ctx context.Context, key string, change func(old []byte)
 }
 
 // prepareUpdate reads the key, and returns the conditional put of its new value.
-func (b *Bucket) prepareUpdate(ctx context.Context, key string, change func([]byte) ([]byte, error), s settings) (*wire.PutRequest, []byte, error) {
+func (b *Bucket) prepareUpdate(
+	ctx context.Context, key string, change func([]byte) ([]byte, error), s settings,
+) (*wire.PutRequest, []byte, error) {
 	read, err := b.getValues(ctx, key, s)
 	if err != nil {
 		return nil, nil, err

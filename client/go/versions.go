@@ -48,12 +48,15 @@ func (b *Bucket) GetVersion(ctx context.Context, key string, revision uint64, op
 	return Value{}, b.readError("get a version of", key, err)
 }
 
-func (b *Bucket) getVersions(ctx context.Context, key string, wanted wire.Optional[uint64], options []Option) ([]wire.KeyVersion, settings, error) {
+func (b *Bucket) getVersions(
+	ctx context.Context, key string, wanted wire.Optional[uint64], options []Option,
+) ([]wire.KeyVersion, settings, error) {
 	s, err := b.prepare(forVersions, key, options)
 	if err != nil {
 		return nil, s, err
 	}
-	told, err := b.do[*wire.VersionsResponse](ctx, &wire.GetVersionsRequest{Bucket: b.name, Key: key, Revision: wanted, Options: s.request}, &s)
+	request := &wire.GetVersionsRequest{Bucket: b.name, Key: key, Revision: wanted, Options: s.request}
+	told, err := b.do[*wire.VersionsResponse](ctx, request, &s)
 	if err != nil {
 		return nil, s, err
 	}

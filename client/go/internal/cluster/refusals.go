@@ -76,7 +76,8 @@ func isRemembered(refusal wire.Error) bool {
 
 // needsOtherRule reports whether a bucket with another merge rule or replication factor might take the request.
 func needsOtherRule(refusal wire.Error) bool {
-	return isInvalid(refusal, wire.ArgumentRule, wire.ArgumentCondition, wire.ArgumentMajority, wire.ArgumentVersioning, wire.ArgumentCopies)
+	return isInvalid(refusal,
+		wire.ArgumentRule, wire.ArgumentCondition, wire.ArgumentMajority, wire.ArgumentVersioning, wire.ArgumentCopies)
 }
 
 func isInvalid(refusal wire.Error, arguments ...wire.Argument) bool {

@@ -58,9 +58,8 @@ func traitsOf(request wire.Request) traits {
 	case *wire.EditVersionRequest:
 		return traits{options: &r.Options, bucket: r.Bucket, key: r.Key, flags: write, needs: wire.FeatureObjects}
 	case *wire.BucketCreateRequest:
-		settings := r.Bucket.Settings
-		needs := needsIf(settings.Rule == wire.MergeRuleConsensus, wire.FeatureConsensus) | needsIf(settings.State != nil, wire.FeatureObjects)
-		return traits{flags: write, needs: needs}
+		needs := needsIf(r.Bucket.Settings.Rule == wire.MergeRuleConsensus, wire.FeatureConsensus)
+		return traits{flags: write, needs: needs | needsIf(r.Bucket.Settings.State != nil, wire.FeatureObjects)}
 	case *wire.RecentKeysRequest:
 		return traits{options: &r.Options, bucket: r.Bucket, needs: wire.FeatureWatch}
 	case *wire.ListDigestsRequest:
@@ -81,11 +80,11 @@ func transferTraitsOf(request wire.Request) traits {
 		// A hedge would start a second upload.
 		return traits{options: &r.Options, bucket: r.Bucket, key: r.Key, flags: unhedged, needs: wire.FeatureLargeValues}
 	case *wire.PlacePartRequest:
-		return traits{options: &r.Options, bucket: r.Bucket, part: wire.Some(r.Upload + uint64(r.Number)), flags: transfer}
+		return traits{options: &r.Options, bucket: r.Bucket, part: partOf(r.Upload, r.Number), flags: transfer}
 	case *wire.PutPieceRequest:
-		return traits{options: &r.Options, bucket: r.Bucket, part: wire.Some(r.Upload + uint64(r.Place.Number)), flags: transfer | bulk | placed}
+		return traits{options: &r.Options, bucket: r.Bucket, part: partOf(r.Upload, r.Place.Number), flags: transfer | bulk | placed}
 	case *wire.SealPartRequest:
-		return traits{options: &r.Options, bucket: r.Bucket, part: wire.Some(r.Upload + uint64(r.Place.Number)), flags: transfer | bulk | placed}
+		return traits{options: &r.Options, bucket: r.Bucket, part: partOf(r.Upload, r.Place.Number), flags: transfer | bulk | placed}
 	case *wire.FinishUploadRequest:
 		return traits{options: &r.Options, bucket: r.Bucket, key: r.Key, flags: write | transfer, needs: writeNeeds(r.Replaces, r.About)}
 	case *wire.AbortUploadRequest:
@@ -96,6 +95,10 @@ func transferTraitsOf(request wire.Request) traits {
 		return traits{options: &r.Options, bucket: r.Bucket, part: wire.Some(r.Part.ID), flags: transfer | bulk}
 	}
 	return traits{}
+}
+
+func partOf(upload uint64, number uint32) wire.Optional[uint64] {
+	return wire.Some(upload + uint64(number))
 }
 
 func needsIf(condition bool, feature uint64) uint64 {

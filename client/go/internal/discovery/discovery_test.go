@@ -2,6 +2,7 @@ package discovery
 
 import (
 	"encoding/binary"
+	"fmt"
 	"os"
 	"path/filepath"
 	"slices"
@@ -106,7 +107,8 @@ func TestAWrongSettingIsExplainedWithoutItsSecret(t *testing.T) {
 	} {
 		folder := setUp(t, "", "", map[string]string{"config.toml": text, "token": token + "0"})
 		_, err := Complete(Settings{}, "")
-		if err == nil || !strings.Contains(err.Error(), advice) || !strings.Contains(err.Error(), folder) || strings.Contains(err.Error(), "5ec2") {
+		message := fmt.Sprint(err)
+		if !strings.Contains(message, advice) || !strings.Contains(message, folder) || strings.Contains(message, "5ec2") {
 			t.Errorf("%s: %v", text, err)
 		}
 	}

@@ -53,7 +53,8 @@ func TestKeysHaveTheOwnersOfTheVector(t *testing.T) {
 		for index := range place.Len() {
 			nodes = append(nodes, place.Node(index).String())
 		}
-		if place.Partition != want.Partition || place.Owners != len(want.Owners) || !slices.Equal(nodes, append(want.Owners, want.Fallbacks...)) {
+		wanted := slices.Concat(want.Owners, want.Fallbacks)
+		if place.Partition != want.Partition || place.Owners != len(want.Owners) || !slices.Equal(nodes, wanted) {
 			t.Errorf("%s in %s: partition %d, %d owners of %v", want.KeyHex, want.Bucket, place.Partition, place.Owners, nodes)
 		}
 	}

@@ -42,10 +42,10 @@ func Store(ctx context.Context, c *cluster.Cluster, call cluster.Call, put *wire
 	if size > wire.Parts*wire.PartBytes {
 		return nil, notStored(put, tooLarge(wire.LimitValue, uint64(size), wire.Parts*wire.PartBytes))
 	}
-	if done, isLarge, err := storeInline(ctx, c, call, put, source); !isLarge {
+	u := &upload{cluster: c, put: put, source: source, timeout: cmp.Or(call.Timeout, c.Timeout())}
+	if done, err := u.storeInline(ctx, call); done != nil || err != nil {
 		return done, err
 	}
-	u := &upload{cluster: c, put: put, source: source, timeout: cmp.Or(call.Timeout, c.Timeout())}
 	done, err := u.run(ctx)
 	if err != nil || call.Session == nil {
 		return done, err
@@ -56,21 +56,6 @@ func Store(ctx context.Context, c *cluster.Cluster, call cluster.Call, put *wire
 		return nil, cluster.AsFailure(err).OfRetry(put.Options.Operation)
 	}
 	return done, nil
-}
-
-func storeInline(ctx context.Context, c *cluster.Cluster, call cluster.Call, put *wire.PutRequest, from source) (*wire.PutResponse, bool, error) {
-	buffer, limit := pieces.Borrow(), InlineBytes(c, put.Bucket)
-	defer pieces.Recycle(buffer)
-	count, err := from.read(buffer[:limit+1], 0)
-	if err != nil {
-		return nil, false, notStored(put, cmp.Or(c.Interruption(ctx), err))
-	}
-	if count > limit {
-		return nil, true, nil
-	}
-	put.Value, call.Request = buffer[:count], put
-	done, err := c.Do[*wire.PutResponse](ctx, &call)
-	return done, cluster.TagOf(err) == wire.ErrorNeedsUpload, err
 }
 
 func tooLarge(what wire.Limit, size, limit uint64) error {
@@ -100,6 +85,27 @@ type upload struct {
 	// timeout applies to each request, and grows when nodes are slow.
 	timeout time.Duration
 	id      uint64
+	// wasRefusedInline says that the value is small, but that the key's record has no room for it.
+	wasRefusedInline bool
+}
+
+// storeInline puts a small value in one request. It returns neither a response nor an error if the value needs the upload.
+func (u *upload) storeInline(ctx context.Context, call cluster.Call) (*wire.PutResponse, error) {
+	buffer, limit := pieces.Borrow(), InlineBytes(u.cluster, u.put.Bucket)
+	defer pieces.Recycle(buffer)
+	count, err := u.source.read(buffer[:limit+1], 0)
+	if err != nil {
+		return nil, notStored(u.put, cmp.Or(u.cluster.Interruption(ctx), err))
+	}
+	if count > limit {
+		return nil, nil
+	}
+	u.put.Value, call.Request = buffer[:count], u.put
+	done, err := u.cluster.Do[*wire.PutResponse](ctx, &call)
+	if u.put.Value, u.wasRefusedInline = nil, cluster.TagOf(err) == wire.ErrorNeedsUpload; u.wasRefusedInline {
+		return nil, nil
+	}
+	return done, err
 }
 
 func (u *upload) run(ctx context.Context) (*wire.PutResponse, error) {
@@ -142,7 +148,7 @@ func (u *upload) finish(ctx context.Context, parts []wire.Part) (*wire.PutRespon
 		Bucket: put.Bucket, Key: put.Key, Upload: u.id, Parts: parts, Replaces: put.Replaces,
 		Options: put.Options, ExpiresAtMs: put.ExpiresAtMs, TTLMs: put.TTLMs, About: put.About,
 	}
-	if put.Value != nil {
+	if u.wasRefusedInline {
 		// The key may remember its refusal of the inline value under the put's own id.
 		request.Options.Operation[7] ^= 1
 	}

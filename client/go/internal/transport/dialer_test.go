@@ -75,10 +75,11 @@ func TestOnlyAVerifiedNodeGetsAGreeting(t *testing.T) {
 	revoked := issue(name, authority)
 	entries := []x509.RevocationListEntry{{SerialNumber: revoked.Leaf.SerialNumber, RevocationTime: time.Now()}}
 	list := &x509.RevocationList{Number: big.NewInt(1), RevokedCertificateEntries: entries}
+	signed := must(x509.CreateRevocationList(rand.Reader, list, authority.Leaf, authority.PrivateKey.(ed25519.PrivateKey)))
 	files := IdentityFiles{
 		// This is how a PEM file looks after it has passed through an environment variable.
 		CA:      save(t, `"`+strings.ReplaceAll(toPEM("CERTIFICATE", authority.Leaf.Raw), "\n", `\n`)+`"`),
-		Revoked: save(t, toPEM("X509 CRL", must(x509.CreateRevocationList(rand.Reader, list, authority.Leaf, authority.PrivateKey.(ed25519.PrivateKey))))),
+		Revoked: save(t, toPEM("X509 CRL", signed)),
 	}
 	dialer := Dialer{Identity: must(files.Load())}
 	for _, test := range []struct {
@@ -101,7 +102,8 @@ func TestOnlyAVerifiedNodeGetsAGreeting(t *testing.T) {
 		if err == nil {
 			conn.Close()
 		}
-		if isGreeted := greetings.Load() > 0; isGreeted != (test.failure == "") || err != nil && !strings.Contains(err.Error(), test.failure) {
+		isGreeted := greetings.Load() > 0
+		if isGreeted != (test.failure == "") || err != nil && !strings.Contains(err.Error(), test.failure) {
 			t.Errorf("expected the failure %q: greeted %v, %v", test.failure, isGreeted, err)
 		}
 	}
@@ -127,7 +129,8 @@ func TestPlaintextIsOnlyForBareLoopbackEndpoints(t *testing.T) {
 func TestAWrongFileIsNamedButNotShown(t *testing.T) {
 	authority := save(t, toPEM("CERTIFICATE", issue("authority", nil).Leaf.Raw))
 	wrong := save(t, "-----BEGIN 5ec2e7-----\nAAAA\n-----END 5ec2e7-----")
-	for _, files := range []IdentityFiles{{CA: wrong}, {CA: authority, Revoked: wrong}, {CA: authority, Certificate: authority, Key: wrong}} {
+	mistakes := []IdentityFiles{{CA: wrong}, {CA: authority, Revoked: wrong}, {CA: authority, Certificate: authority, Key: wrong}}
+	for _, files := range mistakes {
 		if _, err := files.Load(); err == nil || !strings.Contains(err.Error(), wrong) || strings.Contains(err.Error(), "5ec2e7") {
 			t.Errorf("%+v: %v", files, err)
 		}

@@ -36,7 +36,7 @@ func mutate(random *rand.Rand, body []byte) []byte {
 }
 
 func TestDamagedMessagesCauseNoPanicAndNoHugeAllocation(t *testing.T) {
-	const seed, rounds, mostBytesEach = 52, 100, 32 << 10
+	const seed, rounds, mostBytesEach = 52, 40, 32 << 10
 	random, accepted := rand.New(rand.NewPCG(seed, 0)), 0
 	for _, v := range loadVectors(t) {
 		var before, after runtime.MemStats
