@@ -36,6 +36,7 @@ async function startRedis(): Promise<Disposable & { port: number }> {
   const { port } = probe.address() as AddressInfo;
   await probe[Symbol.asyncDispose]();
   const server = spawn("redis-server", ["--bind", "127.0.0.1", "--port", String(port), "--save", ""]);
+  process.on("exit", () => server.kill());
   for await (const line of createInterface({ input: server.stdout })) {
     if (line.includes("Ready to accept connections")) return { port, [Symbol.dispose]: () => void server.kill() };
   }

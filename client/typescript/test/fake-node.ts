@@ -2,6 +2,7 @@
 
 import { once } from "node:events";
 import { type AddressInfo, createServer, type Socket } from "node:net";
+import { encode } from "@msgpack/msgpack";
 import { decodeBody, encodeBody, FrameReader, FrameWriter } from "../src/wire/frames.ts";
 
 export interface Received {
@@ -18,6 +19,9 @@ export const getDone = (...values: unknown[]) => [11, values, null, true, 2, 0, 
 export const failed = (...error: unknown[]) => [1, error];
 
 const ID = Buffer.alloc(16, 1);
+
+/** One partition, which this node owns. */
+const LAYOUT = encode([1, 1, 1, 1, [[ID, "", 1]], [[[0, 3], Buffer.alloc(2)]]]);
 
 /** The bucket `default` has siblings, and `locks` the rule consensus. */
 const BUCKETS = Object.entries({ default: 1, locks: 7 }).map(([name, rule]) => [Buffer.from(name), [0, [rule], null, null, null]]);
@@ -59,7 +63,7 @@ export class FakeNode implements AsyncDisposable {
       const [tag, ...fields] = choice as [number, ...unknown[]];
       const answer = (response: unknown[]) => writer.push(encodeBody(requestId, response));
       if (requestId === 0) return answer([2, 1, 0xffff, ID, "fake"]);
-      if (tag === 20) return answer([20, "fake", ID, [[ID, "n1", "", 1, "", this.endpoint, "", true]], [1, 1, Buffer.alloc(32)], ID, 1]);
+      if (tag === 20) return answer([20, "fake", ID, [[ID, "n1", "", 1, "", this.endpoint, "", true]], [1, 1, Buffer.alloc(32)], LAYOUT, 1]);
       if (tag === 45) return answer([30, BUCKETS]);
       this.received.push({ tag, fields, answer });
       this.#script({ tag, fields, answer });

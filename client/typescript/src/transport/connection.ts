@@ -9,15 +9,10 @@ import { decodeNodeGreeting, decodeResponse, encodeClientGreeting, encodeRequest
 import type { NodeGreeting, Request, Response, Welcome } from "../wire/messages.ts";
 import { MalformedError } from "../wire/read.ts";
 import { FEATURES, featuresOf } from "./features.ts";
+import { InFlight } from "./in-flight.ts";
 
 /** A connection is silent if it receives nothing for this long while a request waits. */
 export const SILENCE_MS = 300;
-
-/** As many requests as a node works on at a time. Further ones wait in the client. */
-const IN_FLIGHT = 1024;
-
-/** Request ids wrap around here, so that they stay small integers. */
-const LAST_REQUEST_ID = 2 ** 30 - 1;
 
 const PROTOCOL = 1;
 
@@ -49,11 +44,11 @@ export class Connection {
   readonly socket: Socket;
 
   readonly #writer: FrameWriter;
-  readonly #sent = new Map<number, Exchange>();
+  readonly #sent = new InFlight<Exchange>();
+  /** The requests that wait in the client until the node has room. */
   readonly #queued = new Set<Exchange>();
   #greeting: PromiseWithResolvers<NodeGreeting> | undefined;
   #features = 0;
-  #lastId = 0;
   #isRetired = false;
 
   constructor(createSocket: (onread: OnReadOpts) => Socket) {
@@ -99,14 +94,14 @@ export class Connection {
 
   /** Sends a request as soon as the node has room for it. The connection must be open. */
   send(exchange: Exchange): void {
-    if (this.#sent.size >= IN_FLIGHT) this.#queued.add(exchange);
+    if (this.#sent.isFull) this.#queued.add(exchange);
     else this.#transmit(exchange);
   }
 
   /** Forgets an exchange. A late response to it is dropped. */
   cancel(exchange: Exchange): void {
     // One signal may cancel many requests. Those that wait must not be sent in between, which would leave them in doubt.
-    if (this.#sent.delete(exchange.requestId)) queueMicrotask(() => this.#useRoom());
+    if (this.#sent.take(exchange.requestId)) queueMicrotask(() => this.#useRoom());
     else this.#queued.delete(exchange);
   }
 
@@ -140,28 +135,27 @@ export class Connection {
     this.isOpen = false;
     this.socket.destroy();
     this.#greeting?.reject(reason ?? new Error("the connection ended before the greeting"));
-    for (const exchange of this.#sent.values()) exchange.onLost();
+    for (const exchange of this.#sent.drain()) exchange.onLost();
     for (const exchange of this.#queued) exchange.onLost();
-    this.#sent.clear();
     this.#queued.clear();
   }
 
   #transmit(exchange: Exchange): void {
-    this.#lastId = this.#lastId === LAST_REQUEST_ID ? 1 : this.#lastId + 1;
-    const body = encodeBody(this.#lastId, encodeRequest(exchange.request()));
+    const requestId = this.#sent.add(exchange);
+    const body = encodeBody(requestId, encodeRequest(exchange.request()));
     if (body.length > FRAME_BYTES) {
+      this.#sent.take(requestId);
       exchange.onAnswer(tooLarge("Batch", body.length, FRAME_BYTES));
       return;
     }
-    exchange.requestId = this.#lastId;
-    this.#sent.set(this.#lastId, exchange);
+    exchange.requestId = requestId;
     this.#writer.push(body);
   }
 
   #useRoom(): void {
     if (this.#queued.size > 0) {
       for (const exchange of this.#queued) {
-        if (!this.isOpen || this.#sent.size >= IN_FLIGHT) break;
+        if (!this.isOpen || this.#sent.isFull) break;
         this.#queued.delete(exchange);
         this.#transmit(exchange);
       }
@@ -176,9 +170,8 @@ export class Connection {
       this.#greeting = undefined;
       return;
     }
-    const exchange = this.#sent.get(requestId);
+    const exchange = this.#sent.take(requestId);
     if (exchange === undefined) return;
-    this.#sent.delete(requestId);
     exchange.onAnswer(answerIn(choice));
     this.#useRoom();
   }

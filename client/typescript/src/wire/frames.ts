@@ -10,10 +10,13 @@ const LENGTH_BYTES = 4;
 /** Small frames are collected in buffers of this size, so that one write sends many. */
 const SLAB_BYTES = 64 * 1024;
 
-const encoder = new Encoder({ useBigInt64: true });
+/** The protocol has no extension types. The default codec would test every array and byte string for being a date. */
+const extensionCodec = { tryToEncode: () => null, decode: () => null };
+
+const encoder = new Encoder({ useBigInt64: true, extensionCodec });
 
 // Maps occur only in the fields of later versions, which are skipped whatever their keys are.
-const decoder = new Decoder({ useBigInt64: true, maxDepth: 32, maxArrayLength: 65_536, mapKeyConverter: () => 0 });
+const decoder = new Decoder({ useBigInt64: true, maxDepth: 32, maxArrayLength: 65_536, mapKeyConverter: () => 0, extensionCodec });
 
 /** Encodes a choice as the body of a frame. The bytes are valid until the next call. */
 export function encodeBody(requestId: number, choice: unknown[]): Uint8Array {
@@ -52,18 +55,24 @@ export class FrameReader {
    * @throws MalformedError if a frame is too long.
    */
   push(received: Buffer): void {
-    const chunk = this.#rest ? Buffer.concat([this.#rest, received]) : received;
-    this.#rest = undefined;
-    let at = this.#fill(chunk, 0);
+    const unread = received.subarray(this.#fill(received, 0));
+    // One copy serves all the small frames of a chunk.
+    const chunk = this.#rest ? Buffer.concat([this.#rest, unread]) : Buffer.from(unread);
+    let at = 0;
     while (chunk.length - at >= LENGTH_BYTES) {
       const length = chunk.readUInt32BE(at);
       if (length > FRAME_BYTES) throw new read.MalformedError(`expected a frame of at most 16 MiB, not ${length} bytes`);
       at += LENGTH_BYTES;
-      this.#body = Buffer.allocUnsafe(length);
-      this.#filled = 0;
-      at = this.#fill(chunk, at);
+      if (chunk.length - at >= length) {
+        this.#deliver(chunk.subarray(at, at + length));
+        at += length;
+      } else {
+        this.#body = Buffer.allocUnsafe(length);
+        this.#filled = 0;
+        at = this.#fill(chunk, at);
+      }
     }
-    if (at < chunk.length) this.#rest = Buffer.from(chunk.subarray(at));
+    this.#rest = at < chunk.length ? chunk.subarray(at) : undefined;
   }
 
   /** Continues a body that spans several chunks. Returns the position after the bytes that it took. */
