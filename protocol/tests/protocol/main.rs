@@ -6,6 +6,7 @@ mod archive;
 mod coding;
 mod consensus;
 mod contexts;
+mod description;
 mod encoding;
 mod ended_actors;
 #[path = "../../../tests/fuzz/mod.rs"]
