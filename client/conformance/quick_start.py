@@ -3,7 +3,7 @@
 Usage: quick_start.py RUST_CART READY, where READY is the line that ``kv dev --json`` prints.
 
 The Rust block compiles all dependencies again, which takes minutes. So the prebuilt example RUST_CART runs in its place, unless
-QUICK_START_BUILD is set.
+QUICK_START_BUILD is set. Only then do the blocks for TypeScript and Go run, because each client's ``check-install`` runs its cart too.
 """
 
 import json
@@ -35,10 +35,11 @@ def run(script: str, endpoint: str) -> str:
 if __name__ == "__main__":
     endpoint = json.loads(sys.argv[2])["endpoints"][0]
     (expected,) = blocks("text")
-    python, rust = blocks("bash")
+    scripts = dict(zip(("Python", "TypeScript", "Go", "Rust"), blocks("bash"), strict=True))
     if not os.environ.get("QUICK_START_BUILD"):
-        rust = shlex.join([sys.argv[1], endpoint])
-    for language, script in (("Python", python), ("Rust", rust)):
+        scripts = {"Python": scripts["Python"], "Rust": shlex.join([sys.argv[1], endpoint])}
+    for language, script in scripts.items():
         printed = run(script, endpoint)
-        assert printed == expected, f"the {language} cart printed:\n{printed}"
+        # npm prints what it installs.
+        assert printed.endswith(expected), f"the {language} cart printed:\n{printed}"
         print(f"quick start: the {language} cart prints what the page shows")
