@@ -42,11 +42,13 @@ const definitions: Record<string, Definition> = {
   Request: select(
     "Request",
     `Put Get Delete List BatchPut BatchGet Update InSession Topology BucketCreate BucketShow BucketList LocalList BeginUpload PlacePart
-     PutPiece SealPart FinishUpload AbortUpload GetRange DiscardParts GetVersions EditVersion ListDigests GetState BatchGetState RecentKeys`,
+     PutPiece SealPart FinishUpload AbortUpload GetRange DiscardParts GetVersions EditVersion ListDigests
+     GetState BatchGetState RecentKeys`,
   ),
   Response: select(
     "Response",
-    "Error Done Put Get List BatchPut BatchGet Update Merged InSession Topology Buckets Placed Piece Sealed Range Versions Digests State BatchState Recent",
+    `Error Done Put Get List BatchPut BatchGet Update Merged InSession Topology Buckets Placed Piece Sealed Range Versions Digests
+     State BatchState Recent`,
   ),
 };
 

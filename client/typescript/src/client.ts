@@ -5,8 +5,9 @@ import { type BucketSettings, type CreateBucketOptions, toBucketSettings, toSett
 import { Bucket } from "./bucket.ts";
 import { Cluster } from "./cluster/cluster.ts";
 import { type ConnectOptions, resolveSettings } from "./config/settings.ts";
-import { ArgumentError, ProtocolError } from "./errors.ts";
+import { ArgumentError, KvorumError, OutcomeUnknownError, ProtocolError } from "./errors.ts";
 import type { CallOptions } from "./options.ts";
+import { orError } from "./waiting.ts";
 import type { Request } from "./wire/messages.ts";
 
 const CALL_OPTIONS = optionNames(CALL);
@@ -75,7 +76,11 @@ export class Client implements AsyncDisposable {
 
   /** Runs a request that returns one bucket, and routes by its settings from now on. */
   async #learn(request: Request, options: CallOptions): Promise<BucketSettings> {
-    const [bucket] = (await this.#cluster.call(request, "Buckets", options)).buckets;
+    const done = await orError(this.#cluster.call(request, "Buckets", options));
+    // Creating a bucket has no operation id, so the usual advice does not apply.
+    if (done instanceof OutcomeUnknownError) done.message = "The bucket may have been created. Check with describeBucket().";
+    if (done instanceof KvorumError) throw done;
+    const [bucket] = done.buckets;
     if (bucket === undefined) {
       throw Object.assign(new ProtocolError("The node's answer names no bucket."), { notApplied: request.kind === "BucketShow" });
     }

@@ -4,7 +4,7 @@
 
 import { randomBytes } from "node:crypto";
 import { hostname } from "node:os";
-import { checkFlag, checkInteger, NO_METADATA, toOptions } from "./arguments.ts";
+import { CALL, checkFlag, checkInteger, checkOptions, NO_METADATA, optionNames, toOptions } from "./arguments.ts";
 import { CLEANUP_MS, type Cluster } from "./cluster/cluster.ts";
 import type { Body } from "./cluster/requests.ts";
 import * as errors from "./errors.ts";
@@ -145,6 +145,7 @@ export class Lease implements AsyncDisposable {
 
   /** Stops renewing, and deletes the key if it is still this lease's. If that fails, the key expires. */
   async release(options: CallOptions = {}): Promise<void> {
+    checkOptions(options, optionNames(CALL));
     this.#stop(undefined);
     const released = await this.#claim.release(this.#claim.sender(options));
     if (released instanceof errors.KvorumError) throw released;

@@ -63,7 +63,8 @@ export class FakeNode implements AsyncDisposable {
       const [tag, ...fields] = choice as [number, ...unknown[]];
       const answer = (response: unknown[]) => writer.push(encodeBody(requestId, response));
       if (requestId === 0) return answer([2, 1, 0xffff, ID, "fake"]);
-      if (tag === 20) return answer([20, "fake", ID, [[ID, "n1", "", 1, "", this.endpoint, "", true]], [1, 1, Buffer.alloc(32)], LAYOUT, 1]);
+      if (tag === 20)
+        return answer([20, "fake", ID, [[ID, "n1", "", 1, "", this.endpoint, "", true]], [1, 1, Buffer.alloc(32)], LAYOUT, 1]);
       if (tag === 45) return answer([30, BUCKETS]);
       this.received.push({ tag, fields, answer });
       this.#script({ tag, fields, answer });

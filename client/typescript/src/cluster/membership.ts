@@ -97,9 +97,10 @@ export class Membership {
       await within(Math.min(STAGGER_MS, timeoutMs / (2 * seeds.length)), Promise.race([tried, enough.promise]));
       if (signal.aborted) break;
     }
-    await within(hasTopology ? PATIENCE_MS : timeoutMs, Promise.race([Promise.all(tries), enough.promise]));
+    const ended = Promise.race([Promise.all(tries), enough.promise]);
+    await (hasTopology ? within(PATIENCE_MS, ended) : ended);
     others.abort();
-    if (!hasTopology) throw unreachable(`No endpoint from ${origin} leads to a usable cluster`, [...failures, ...late(tries, failures)]);
+    if (!hasTopology) throw unreachable(`No endpoint from ${origin} leads to a usable cluster`, failures);
     this.#schedule();
   }
 
@@ -218,8 +219,4 @@ export class Membership {
     this.#fetchedAt = performance.now();
     this.#pool.keepOnly((node) => current.nodes.has(node) || newest.nodes.has(node));
   }
-}
-
-function late(tries: unknown[], failures: unknown[]): ConnectionError[] {
-  return tries.length > failures.length ? [new ConnectionError(`${tries.length - failures.length} did not answer in time`)] : [];
 }
