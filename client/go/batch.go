@@ -30,8 +30,8 @@ type Outcome[T any] struct {
 func (b *Bucket) GetBatch(ctx context.Context, keys []string, options ...Option) ([]Outcome[ReadResult], error) {
 	s, err := newSettings(forGet, options)
 	err = cmp.Or(b.nameError, err, checkCount(wire.LimitBatch, len(keys), wire.BatchItems))
-	for _, key := range keys {
-		err = cmp.Or(err, checkKey(key))
+	for index, key := range keys {
+		err = cmp.Or(err, inItem(index, checkKey(key)))
 	}
 	if err != nil {
 		return nil, b.readError("get a batch from", "", err)
@@ -91,7 +91,7 @@ func addItems(request *wire.BatchPutRequest, items []BatchItem) error {
 	for index, item := range items {
 		s, err := newSettings(forItem, item.Options)
 		if err = cmp.Or(checkKey(item.Key), err); err != nil {
-			return err
+			return inItem(index, err)
 		}
 		id := request.Options.Operation
 		binary.BigEndian.PutUint16(id[:], binary.BigEndian.Uint16(id[:])^uint16(index+1))
@@ -104,6 +104,14 @@ func addItems(request *wire.BatchPutRequest, items []BatchItem) error {
 		request.About = nil
 	}
 	return nil
+}
+
+// inItem names the item whose argument the client has refused. It returns nil if err is nil.
+func inItem(index int, err error) error {
+	if refused, ok := err.(*refusedLocally); ok && refused.cause != nil {
+		return invalid("item %d: %w", index, refused.cause)
+	}
+	return err
 }
 
 type putOutcome struct {

@@ -31,6 +31,7 @@ func TestBadInputIsExplainedAndNotSent(t *testing.T) {
 		"id is zero":                errorOf(bucket.Put(ctx, "k", nil, WithRetry(OperationID{}))),
 		"from 1ms to 1m":            errorOf(bucket.Get(ctx, "k", WithTimeout(10))),
 		"the change is empty":       errorOf(bucket.Apply(ctx, "k", Fields(Field("f", Change{})))),
+		"item 1: a key has":         errorOf(bucket.GetBatch(ctx, []string{"k", ""})),
 		"at least one item":         errorOf(bucket.GetBatch(ctx, nil)),
 		"reader is nil":             errorOf(bucket.Upload(ctx, "k", nil)),
 		"reversed":                  errorOf(bucket.Open(ctx, "k", WithRange(2, 1))),

@@ -37,10 +37,10 @@ type Lease struct {
 	tasks        sync.WaitGroup
 
 	mutex sync.Mutex
-	// sent is when the last acknowledged write was sent.
-	sent         time.Time
-	renewalError error
-	isReleased   bool
+	// sent is when the last acknowledged write was sent. sentByWall is the same without the reading of the monotonic clock.
+	sent, sentByWall time.Time
+	renewalError     error
+	isReleased       bool
 }
 
 // Token returns the fencing token, which is higher for each new holder. Renewals do not change it.
@@ -93,8 +93,7 @@ func (l *Lease) timeUntil(share float64) time.Duration {
 	l.mutex.Lock()
 	defer l.mutex.Unlock()
 	// The monotonic clock stands still while the machine is suspended, and the wall clock can be set back.
-	now := time.Now()
-	return time.Duration(float64(l.ttl)*share) - max(now.Sub(l.sent), now.Round(0).Sub(l.sent.Round(0)))
+	return time.Duration(float64(l.ttl)*share) - max(time.Since(l.sent), time.Since(l.sentByWall))
 }
 
 // await wakes up often, because timers stand still during a suspend too.
@@ -168,7 +167,7 @@ func (l *Lease) write(ctx context.Context, request *wire.PutRequest) (*wire.PutR
 	l.mutex.Lock()
 	defer l.mutex.Unlock()
 	if l.renewalError = err; err == nil {
-		l.sent = sent
+		l.sent, l.sentByWall = sent, sent.Round(0)
 	}
 	return done, err
 }

@@ -61,7 +61,7 @@ func TestACancelledAcquisitionLeavesNoLeaseBehind(t *testing.T) {
 func age(lease *Lease, by time.Duration) {
 	lease.mutex.Lock()
 	defer lease.mutex.Unlock()
-	lease.sent = lease.sent.Round(0).Add(-by)
+	lease.sentByWall = lease.sentByWall.Add(-by)
 }
 
 func TestALeaseIsLostAfterASuspend(t *testing.T) {
