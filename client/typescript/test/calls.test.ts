@@ -146,6 +146,12 @@ test("plaintext is refused beyond loopback", async () => {
   await assert.rejects(dialed, /plaintext is allowed only on loopback/);
 });
 
+test("connecting after the client has closed is an ordinary failure, which a background refresh ignores", async () => {
+  await using node = await FakeNode.start(() => {});
+  const dialed = dial(parseEndpoint(node.endpoint), { identity: undefined, token: "" }, AbortSignal.abort());
+  await assert.rejects(dialed, { name: "ConnectionError", message: /cancelled/ });
+});
+
 test("a node of another cluster is refused", async () => {
   await using node = await FakeNode.start(() => {});
   await assert.rejects(connect({ endpoints: node.endpoint, cluster: "prod" }), { name: "ConnectionError", message: /fake, not prod/ });

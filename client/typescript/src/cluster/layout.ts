@@ -10,11 +10,15 @@ const FORMAT = 1;
 /** Room for the longest bucket name with its length, and the longest key. */
 const hashed = new Uint8Array(1 + 64 + 4096);
 
+/** The views of `hashed` by their length. Making one costs a tenth of the hash. */
+const views: Uint8Array[] = [];
+
 export function keyHash(bucket: string, key: Uint8Array): Uint8Array {
   hashed[0] = bucket.length;
   hashed.set(write.bucketName(bucket), 1);
   hashed.set(key, 1 + bucket.length);
-  return hash16(hashed.subarray(0, 1 + bucket.length + key.length));
+  const length = 1 + bucket.length + key.length;
+  return hash16((views[length] ??= hashed.subarray(0, length)));
 }
 
 /** The preference lists of one replication class. */

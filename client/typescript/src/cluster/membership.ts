@@ -180,7 +180,7 @@ export class Membership {
   }
 
   async #fetch(connection: Connection, patienceMs: number): Promise<Topology | KvorumError> {
-    const heard = connection.heard;
+    const begunAt = performance.now();
     // The node's own list of buckets needs no majority, and is good enough for routing.
     const list: Request = connection.supports(CATALOG) ? { kind: "LocalList", list: "Buckets" } : { kind: "BucketList" };
     const ask = async () => {
@@ -188,7 +188,7 @@ export class Membership {
       return new Topology(told, bodyOf(await connection.ask(list, patienceMs), "Buckets").buckets);
     };
     const told = await orError(ask());
-    if (told instanceof TimeoutError && connection.heard === heard) this.#pool.abandon(connection);
+    if (told instanceof TimeoutError && connection.heardAt < begunAt) this.#pool.abandon(connection);
     return told;
   }
 

@@ -55,14 +55,12 @@ class Attempt implements Exchange {
   /** When the node must answer. */
   readonly dueAt: number;
   readonly #operation: Operation<ResponseKind>;
-  readonly #heardBefore: number;
 
   constructor(operation: Operation<ResponseKind>, connection: Connection, begunAt: number, dueAt: number) {
     this.#operation = operation;
     this.connection = connection;
     this.begunAt = begunAt;
     this.dueAt = dueAt;
-    this.#heardBefore = connection.heard;
   }
 
   get wasSent(): boolean {
@@ -71,11 +69,11 @@ class Attempt implements Exchange {
 
   /** Whether the whole connection hangs, and not only this request. */
   isSilent(now: number): boolean {
-    return now - this.begunAt >= SILENCE_MS && this.connection.heard === this.#heardBefore;
+    return now - this.begunAt >= SILENCE_MS && this.connection.heardAt <= this.begunAt;
   }
 
-  request(): Request {
-    return this.#operation.requestFor(this);
+  request(hasWaited: boolean): Request {
+    return this.#operation.requestFor(this, hasWaited);
   }
 
   onAnswer(answer: Response | KvorumError): void {
@@ -181,12 +179,15 @@ export class Operation<Kind extends ResponseKind> implements Sleeper {
     else this.#wait();
   }
 
-  requestFor(attempt: Attempt): Request {
+  requestFor(attempt: Attempt, hasWaited: boolean): Request {
     const options = this.#options;
     if (options === undefined) return this.#request;
     const othersMayApply = this.#history?.isInDoubt === true || this.#inFlight.length > 1;
     attempt.isRetry = options.retry = this.#isRepeat || (othersMayApply && isWrite(this.#request));
-    options.deadlineMs = Math.max(Math.floor(Math.min(attempt.dueAt - performance.now(), this.#timeoutMs)), 1);
+    options.deadlineMs = Math.max(
+      Math.floor(Math.min(attempt.dueAt - (hasWaited ? performance.now() : attempt.begunAt), this.#timeoutMs)),
+      1,
+    );
     return this.#session ? { kind: "InSession", session: this.#session.token, request: this.#request } : this.#request;
   }
 
@@ -300,7 +301,7 @@ export class Operation<Kind extends ResponseKind> implements Sleeper {
   }
 
   #succeed(attempt: Attempt, response: Response): void {
-    const now = performance.now();
+    const now = attempt.connection.heardAt;
     const others = this.#inFlight;
     this.#cluster.hedging.noteAnswer(now - attempt.begunAt);
     this.node = attempt.connection.node;

@@ -24,7 +24,7 @@ export interface Exchange {
   /** Set by the connection when it sends the request. It is 0 until then. */
   requestId: number;
   /** Called at the moment of sending, so that the request has the current deadline. */
-  request(): Request;
+  request(hasWaited: boolean): Request;
   /** An error means that the request could not be encoded, or that its response could not be decoded. */
   onAnswer(answer: Response | KvorumError): void;
   onLost(): void;
@@ -37,8 +37,8 @@ export class Connection {
   members: string[] = [];
   /** The node was found not to have forgotten any owner. That holds until it restarts. */
   knowsOwners = false;
-  /** Counts the chunks received, including partial responses. */
-  heard = 0;
+  /** When the last bytes arrived, by `performance.now()`. They may be only part of a response. */
+  heardAt = 0;
   isOpen = true;
   readonly isPlain: boolean;
   readonly socket: Socket;
@@ -54,7 +54,7 @@ export class Connection {
   constructor(createSocket: (onread: OnReadOpts) => Socket) {
     const reader = new FrameReader((body) => this.#deliver(body));
     const callback = (length: number) => {
-      this.heard++;
+      this.heardAt = performance.now();
       try {
         reader.push(received.subarray(0, length));
       } catch (error) {
@@ -95,7 +95,7 @@ export class Connection {
   /** Sends a request as soon as the node has room for it. The connection must be open. */
   send(exchange: Exchange): void {
     if (this.#sent.isFull) this.#queued.add(exchange);
-    else this.#transmit(exchange);
+    else this.#transmit(exchange, false);
   }
 
   /** Forgets an exchange. A late response to it is dropped. */
@@ -140,9 +140,9 @@ export class Connection {
     this.#queued.clear();
   }
 
-  #transmit(exchange: Exchange): void {
+  #transmit(exchange: Exchange, hasWaited: boolean): void {
     const requestId = this.#sent.add(exchange);
-    const body = encodeBody(requestId, encodeRequest(exchange.request()));
+    const body = encodeBody(requestId, encodeRequest(exchange.request(hasWaited)));
     if (body.length > FRAME_BYTES) {
       this.#sent.take(requestId);
       exchange.onAnswer(tooLarge("Batch", body.length, FRAME_BYTES));
@@ -157,7 +157,7 @@ export class Connection {
       for (const exchange of this.#queued) {
         if (!this.isOpen || this.#sent.isFull) break;
         this.#queued.delete(exchange);
-        this.#transmit(exchange);
+        this.#transmit(exchange, true);
       }
     }
     if (this.#isRetired && this.#sent.size === 0) this.close();

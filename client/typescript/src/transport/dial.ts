@@ -12,6 +12,8 @@ import { Connection } from "./connection.ts";
 /** How long opening a connection may take, including the greeting. */
 export const CONNECT_MS = 2000;
 
+const CANCELLED = "connecting was cancelled";
+
 export interface Credentials {
   identity: Identity | undefined;
   token: string;
@@ -64,10 +66,10 @@ async function open(
   token: string,
   signal: AbortSignal,
 ): Promise<Connection> {
-  signal.throwIfAborted();
+  if (signal.aborted) throw new Error(CANCELLED);
   const connection = new Connection(createSocket);
   const { socket } = connection;
-  const abort = () => socket.destroy(new Error("connecting was cancelled"));
+  const abort = () => socket.destroy(new Error(CANCELLED));
   const timer = setTimeout(() => socket.destroy(new Error(`no answer within ${CONNECT_MS} ms`)), CONNECT_MS);
   signal.addEventListener("abort", abort);
   try {
