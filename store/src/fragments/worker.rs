@@ -163,7 +163,9 @@ impl<F: Files> FragmentWorker<F> {
             self.keep_open(Unsealed::create(&self.directory, Arc::clone(head))?);
         }
         let unsealed = self.unsealed(&name)?.ok_or(FragmentError::Missing)?;
-        if unsealed.head != *head {
+        // A copy keeps the number under which the part was uploaded, and a reconstruction uses its position in the value. One may have
+        // to finish what the other has begun.
+        if (FragmentHead { number: head.number, ..(*unsealed.head).clone() }) != **head {
             return Err(FragmentError::Mismatch);
         }
         if unsealed.has(piece)? {

@@ -117,6 +117,20 @@ fn a_repeated_seal_and_a_late_piece_change_nothing() {
 }
 
 #[test]
+fn a_reconstruction_finishes_a_fragment_that_a_copy_has_begun_under_another_number() {
+    let mut holder = Holder::start(SimFiles::new(), NARROW);
+    let copied = Part::new(0, SMALL, 1_500);
+    let mut reconstructed = Part::new(0, SMALL, 1_500);
+    reconstructed.head = Arc::new(FragmentHead { number: 7, ..(*copied.head).clone() });
+    assert_eq!(holder.run(copied.write(0)), FragmentDone::Written);
+    for piece in 0..reconstructed.pieces() {
+        assert_eq!(holder.run(reconstructed.write(piece)), FragmentDone::Written);
+    }
+    assert_eq!(holder.run(reconstructed.seal()), FragmentDone::Sealed(copied.sealed()));
+    holder.check(&copied).unwrap();
+}
+
+#[test]
 fn a_write_that_contradicts_the_coding_or_an_earlier_piece_is_refused_without_effect() {
     let files = SimFiles::new();
     let mut holder = Holder::start(files.clone(), NARROW);
