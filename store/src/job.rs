@@ -209,6 +209,8 @@ pub(crate) struct ContentsOverlay {
     pub(crate) key: IndexKey,
     /// The record, if there is one.
     pub(crate) record: Option<Arc<Record>>,
+    /// Where the record is in the log, once it is synced.
+    pub(crate) placed: Option<Placed>,
     /// The digest of the live versions, if its Merkle tree has it.
     pub(crate) digest: Option<u128>,
 }

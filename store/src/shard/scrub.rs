@@ -430,7 +430,7 @@ impl Shard {
     /// Rewrites a record that a listing found corrupt, if the table has it. Merging an intact copy from a peer would change nothing.
     pub(in crate::shard) fn rewrite_cached(&mut self, key: &RecordKey) {
         if let Some(slot) = self.table.find(key).filter(|_| !self.is_reindexing())
-            && self.table.entry(slot).noted.is_none()
+            && self.table.entry(slot).is_synced()
             && !self.table.entry(slot).moving
         {
             self.rewrite(slot, key);

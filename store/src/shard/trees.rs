@@ -201,6 +201,7 @@ impl Shard {
         let known = entries.map(|entry| ContentsOverlay {
             key: entry.key.to_index_bytes().into(),
             record: entry.body.record().cloned(),
+            placed: entry.placed().filter(|_| entry.is_synced()),
             digest: entry.known_digest(),
         });
         let mut overlay: Vec<ContentsOverlay> = known.collect();

@@ -21,6 +21,7 @@ use crate::request::{
     ContentsKey, ContentsPage, ContentsRange, Fetch, Named, RecordDigest, RecordsPage,
     RecordsRange, TombstonePage, TombstoneRange,
 };
+use crate::shard::table::Placed;
 
 /// Bytes of an index key in front of its bucket: space, class, partition, and the length of the bucket's name.
 const HEAD_BYTES: usize = 7;
@@ -89,7 +90,7 @@ pub(crate) fn page<I: Index>(
     overlay: &[ContentsOverlay],
 ) -> Result<ContentsPage, IndexError> {
     let mut lowest = Lowest { range: *range, keys: BTreeMap::new() };
-    for ContentsOverlay { key, record, digest } in overlay {
+    for ContentsOverlay { key, record, digest, .. } in overlay {
         if let Some(record) = record {
             lowest.add(key, || digest.unwrap_or_else(|| record.set.live_digest().0));
         }
@@ -162,35 +163,46 @@ pub(crate) fn tombstones<I: Index>(
 
 /// Where the newest version of a record is.
 enum Stored<'a> {
-    Overlay(&'a Record),
+    /// In the table, and at this place in the log if it is synced.
+    Overlay(&'a Record, Option<Placed>),
     Log(IndexEntry),
 }
 
 impl Stored<'_> {
     fn entry(&self) -> Option<&IndexEntry> {
         match self {
-            Stored::Overlay(_) => None,
+            Stored::Overlay(..) => None,
             Stored::Log(entry) => Some(entry),
+        }
+    }
+
+    /// Where the record is in the log.
+    fn placed(&self) -> Option<Placed> {
+        match self {
+            Stored::Overlay(_, placed) => *placed,
+            Stored::Log(entry) => {
+                Some(Placed { sequence: entry.sequence, location: entry.location })
+            }
         }
     }
 
     /// The digest of the version set, if it is known without reading the log.
     fn digest(&self) -> Option<SetDigest> {
         match self {
-            Stored::Overlay(record) => Some(record.set.digest()),
+            Stored::Overlay(record, _) => Some(record.set.digest()),
             Stored::Log(entry) => entry.set_digest,
         }
     }
 
     /// Whether the record must be read from the log even if only its digest is wanted.
     fn needs_verifying(&self, verify_through: u64) -> bool {
-        self.entry().is_some_and(|entry| entry.sequence <= verify_through)
+        self.placed().is_some_and(|placed| placed.sequence <= verify_through)
     }
 
     /// The record's approximate size.
     fn bytes(&self) -> usize {
         match self {
-            Stored::Overlay(record) => record.set.encoded().len(),
+            Stored::Overlay(record, _) => record.set.encoded().len(),
             Stored::Log(entry) => entry.location.length as usize,
         }
     }
@@ -204,6 +216,13 @@ struct PendingRead<'a> {
     unverified: Option<SetDigest>,
     /// Its digest is known, and shows that the peer lacks the record.
     is_lacking: bool,
+}
+
+impl PendingRead<'_> {
+    /// The frame to read. A record in the table is read only to verify it.
+    fn place(&self) -> Option<Placed> {
+        self.stored.placed().filter(|_| self.unverified.is_some() || self.stored.entry().is_some())
+    }
 }
 
 /// The lowest keys of a range.
@@ -266,8 +285,8 @@ impl<F: Files, I: Index> Reader<F, I> {
                 break;
             }
         }
-        let entries: Vec<_> = reads.iter().map(|read| read.stored.entry()).collect();
-        let payloads = self.cached_payloads(&entries);
+        let places: Vec<_> = reads.iter().map(PendingRead::place).collect();
+        let payloads = self.cached_payloads(&places);
         for (read, payload) in reads.into_iter().zip(payloads) {
             let PendingRead { key, stored, unverified, is_lacking } = read;
             if let (Some(digest), Some(payload)) = (unverified, &payload) {
@@ -277,6 +296,9 @@ impl<F: Files, I: Index> Reader<F, I> {
             let cached = payload.and_then(|it| Record::decode(it).ok()).filter(|it| it.key == key);
             let loaded = match cached {
                 Some(record) => Ok(Some(record.set)),
+                None if unverified.is_some() && self.is_corrupt_unindexed(stored) => {
+                    Err(ReadError::Damaged)
+                }
                 None => self.set_of(&key, stored),
             };
             match loaded {
@@ -334,13 +356,18 @@ impl<F: Files, I: Index> Reader<F, I> {
         Ok(page)
     }
 
-    /// The payloads of the entries' frames, as far as they are intact and in the page cache. The disk starts to read the others in
+    /// Whether a record that the index does not know yet has a corrupt frame. The table would hide that until the next start.
+    fn is_corrupt_unindexed(&self, stored: &Stored<'_>) -> bool {
+        matches!(stored, Stored::Overlay(_, Some(placed)) if !self.is_intact(*placed))
+    }
+
+    /// The payloads of these frames, as far as they are intact and in the page cache. The disk starts to read the others in
     /// parallel. Frames are read in log order, and adjacent ones at once.
-    fn cached_payloads(&self, entries: &[Option<&IndexEntry>]) -> Vec<Option<Bytes>> {
-        let mut payloads = vec![None; entries.len()];
-        let listed = entries.iter().zip(&mut payloads);
+    fn cached_payloads(&self, places: &[Option<Placed>]) -> Vec<Option<Bytes>> {
+        let mut payloads = vec![None; places.len()];
+        let listed = places.iter().zip(&mut payloads);
         let mut sorted: Vec<_> = listed
-            .filter_map(|(entry, payload)| entry.map(|it| (it.location, it.sequence, payload)))
+            .filter_map(|(placed, payload)| placed.map(|it| (it.location, it.sequence, payload)))
             .collect();
         sorted.sort_unstable_by_key(|(location, ..)| *location);
         let end = |at: Location| at.offset.saturating_add(at.length);
@@ -373,7 +400,7 @@ impl<F: Files, I: Index> Reader<F, I> {
         stored: &Stored<'_>,
     ) -> Result<Option<EncodedSet>, ReadError> {
         let entry = match stored {
-            Stored::Overlay(record) => return Ok(Some(record.set.clone())),
+            Stored::Overlay(record, _) => return Ok(Some(record.set.clone())),
             Stored::Log(entry) => entry,
         };
         if let Ok(Logged::Record(record)) = self.read(key, entry) {
@@ -432,13 +459,15 @@ impl<F: Files, I: Index> Reader<F, I> {
             }
             ControlFlow::Continue(())
         };
-        let mut overlay = overlay.iter().map(|it| (&*it.key, it.record.as_deref())).peekable();
+        let stored =
+            |it: &'a ContentsOverlay| Some(Stored::Overlay(it.record.as_deref()?, it.placed));
+        let mut overlay = overlay.iter().map(|it| (&*it.key, stored(it))).peekable();
         let scanned = self.index.scan(after.as_deref().unwrap_or(&prefix), &mut |key, entry| {
             if !key.starts_with(&prefix) || is_past(key) {
                 return ControlFlow::Break(());
             }
-            while let Some((newer, record)) = overlay.next_if(|(newer, _)| *newer <= key) {
-                add(newer, record.map(Stored::Overlay))?;
+            while let Some((newer, stored)) = overlay.next_if(|(newer, _)| *newer <= key) {
+                add(newer, stored)?;
                 if newer == key {
                     return ControlFlow::Continue(());
                 }
@@ -447,7 +476,7 @@ impl<F: Files, I: Index> Reader<F, I> {
         });
         scanned.map_err(|_| ReadError::IndexDamaged)?;
         // Visit the overlay keys that the scan has not reached.
-        let _ = overlay.try_for_each(|(key, record)| add(key, record.map(Stored::Overlay)));
+        let _ = overlay.try_for_each(|(key, stored)| add(key, stored));
         Ok(count > most)
     }
 }

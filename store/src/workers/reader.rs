@@ -19,6 +19,7 @@ use crate::log::{
 };
 use crate::request::StoreRequest;
 use crate::shard::Shard;
+use crate::shard::table::Placed;
 
 /// A reader. There may be several; cloning makes another.
 pub struct Reader<F: Files, I: Index> {
@@ -173,6 +174,15 @@ impl<F: Files, I: Index> Reader<F, I> {
         let read = handle.file.read_at(u64::from(location.offset), &mut bytes);
         bytes.truncate(read.map_err(|_| Unread::File)?);
         named(&handle, bytes.into(), key, entry).ok_or(Unread::Frame)
+    }
+
+    /// Whether a frame can be read, and has the right checksum and sequence.
+    pub(super) fn is_intact(&self, Placed { sequence, location }: Placed) -> bool {
+        let Some(handle) = self.handle(location.segment) else { return false };
+        let mut bytes = vec![0; location.length as usize];
+        handle.file.read_at(u64::from(location.offset), &mut bytes).is_ok()
+            && parse_frame(&bytes, &handle.key, location.offset)
+                .is_some_and(|it| it.sequence == sequence)
     }
 }
 

@@ -159,6 +159,29 @@ fn a_corrupt_record_is_found_among_adjacent_ones_that_are_read_at_once() {
 }
 
 #[test]
+fn a_corrupt_record_that_is_not_indexed_yet_is_found_and_written_again() {
+    let written = || {
+        let (files, disk) = (SimFiles::new(), MemoryDisk::new());
+        let mut store = Store::open(&files, &disk, ShardOptions::small(), 1).unwrap();
+        store.put("k0", "value");
+        store.settle();
+        (files, disk, store)
+    };
+    // The index of an equal store, once it is closed, tells where the record is.
+    let (_, indexed, mut twin) = written();
+    twin.close();
+    let (files, disk, mut store) = written();
+    assert_eq!(disk.entry(&key("k0").to_index_bytes()), None);
+    flip(&files, place(&indexed, &key("k0")), "main");
+    let page = only_page(&mut store, Fetch::Verified);
+    assert_eq!((page.digests, page.damaged), (vec![], vec![key("k0")]));
+    assert_eq!(only_page(&mut store, Fetch::Verified).digests.len(), 1);
+    store.close();
+    let mut store = Store::open(&files, &disk, ShardOptions::small(), 2).unwrap();
+    assert_eq!(store.get("k0"), ["value"]);
+}
+
+#[test]
 fn the_index_is_not_trusted_during_a_rebuild_or_after_damage_was_found() {
     let suspicions: [fn(_) -> _; 2] = [
         |token| StoreRequest::BeginRebuilding { token },
