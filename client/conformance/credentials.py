@@ -15,8 +15,10 @@ import kvorum
 
 
 async def _assert_refused(trial: Trial, proxy: Proxy, **settings: object) -> None:
-    error = await failure(trial.adapter.connect(**trial.settings(**settings)))
-    assert proxy.greetings == 0, "the client has greeted a server with a wrong certificate"
+    try:
+        error = await failure(trial.adapter.connect(**trial.settings(**settings)))
+    finally:
+        assert proxy.greetings == 0, "the client has greeted a server with a wrong certificate"
     assert error.not_applied, error
 
 
