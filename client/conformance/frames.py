@@ -82,7 +82,7 @@ def _extended(value: Any, kind: str) -> Any:
         return None
     if kind.startswith("["):
         return [_extended(element, kind[1:-1]) for element in value]
-    if kind not in TYPES or TYPES[kind].get("fixed"):
+    if kind not in TYPES:
         return value
     if "variants" in TYPES[kind]:
         return [value[0], *_extended_fields(value[1:], _variant_fields(kind, value[0]))]

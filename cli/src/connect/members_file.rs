@@ -21,7 +21,7 @@ use crate::terminal::files::read_text;
 const HEADER: &str =
     "# The members that kv has seen. It rewrites this file, which may be deleted.\n";
 
-/// The file's content. The Python client reads it, too.
+/// The file's content. The Python, TypeScript and Go clients read it, too.
 #[derive(Debug, Serialize, Deserialize)]
 struct MembersText {
     /// The endpoints of the config file, without their schemes.

@@ -47,7 +47,6 @@ struct Type {
     fields: Vec<Field>,
     variants: Vec<Variant>,
     open: bool,
-    fixed: bool,
 }
 
 /// A struct, or one variant of a choice.
@@ -264,7 +263,7 @@ impl Description {
     fn check_names(&self, value: &Value, kind: &str, file: &str) {
         let name = bare(kind);
         match value {
-            _ if self.0.get(name).is_none_or(|it| it.fixed) => {}
+            _ if !self.0.contains_key(name) => {}
             Value::Array(all) => all.iter().for_each(|it| self.check_names(it, name, file)),
             Value::Object(named) => {
                 let tag = named.get("tag").and_then(Value::as_u64);
