@@ -1,6 +1,6 @@
 // Checks the caller's arguments and converts them to their form on the wire. Programs in JavaScript get no help from the types.
 
-import { ArgumentError } from "./errors.ts";
+import { ArgumentError, KvorumError } from "./errors.ts";
 import type { Bytes, CallOptions, PutItem, ReplaceOptions, ValueOptions, WriteOptions } from "./options.ts";
 import { Session } from "./session.ts";
 import type { About, Options, Replaces } from "./wire/messages.ts";
@@ -128,8 +128,32 @@ export function toOptions({ operationId, r, w, strict, retry, session }: WriteOp
     strict: checkFlag(strict, "strict"),
     sloppy: true,
     deadlineMs: 10_000,
-    retry: checkFlag(retry, "retry"),
+    retry: retry === undefined ? false : checkRetry(retry, operationId),
   };
+}
+
+function checkRetry(retry: boolean, operationId: Uint8Array | undefined): boolean {
+  if (!checkFlag(retry, "retry") || operationId !== undefined) return retry;
+  throw new ArgumentError("retry needs the operationId of the earlier attempt. With a new id, the write could take effect twice.");
+}
+
+/** The error for the arguments of a write. Refusing a retry says nothing about the attempts before it. */
+export function refusalOf(error: unknown, given: object): unknown {
+  const { retry, operationId } = (given ?? {}) as WriteOptions;
+  if (!retry || !(error instanceof KvorumError)) return error;
+  error.notApplied = false;
+  if (operationId instanceof Uint8Array && operationId.length === 16) error.operationId = Buffer.from(operationId);
+  return error;
+}
+
+/** Checks the options of a write, and returns what `convert` makes of its arguments. */
+export function checkWrite<T>(given: CallOptions, names: ReadonlySet<string>, convert: () => T): T {
+  try {
+    checkOptions(given, names);
+    return convert();
+  } catch (error) {
+    throw refusalOf(error, given);
+  }
 }
 
 export function toReplaces({ context, sibling, ifRevision }: ReplaceOptions): Replaces {

@@ -4,7 +4,7 @@ import * as check from "./arguments.ts";
 import type { Cluster } from "./cluster/cluster.ts";
 import { Operation } from "./cluster/operation.ts";
 import { settlesRetry } from "./cluster/retries.ts";
-import { KvorumError, ProtocolError } from "./errors.ts";
+import { ArgumentError, KvorumError, ProtocolError } from "./errors.ts";
 import { errorOf, failureOf, inDoubt, tooLarge } from "./failures.ts";
 import type { Bytes, PutItem, QuorumOptions, WriteOptions } from "./options.ts";
 import { type Outcome, toWriteResult, type WriteResult } from "./results.ts";
@@ -23,6 +23,11 @@ interface Entry {
   item: wire.PutItem;
   about: wire.About;
   outcome?: Outcome<WriteResult>;
+}
+
+interface Batch {
+  entries: Entry[];
+  given: WriteOptions & { operationId: Buffer };
 }
 
 function limited<T>(given: Iterable<T>): T[] {
@@ -77,12 +82,23 @@ function retime(entries: Entry[], roundTripMs: number): Entry[] {
   });
 }
 
-export async function putBatch(cluster: Cluster, bucket: string, items: Iterable<PutItem>, given: WriteOptions) {
-  const operationId = check.toOptions(given).operation;
-  const entries = limited(items).map((item, index) => toEntry(item, itemId(operationId, index)));
+/** Checks a batch of puts, and gives each item its id. */
+export function toBatch(items: Iterable<PutItem>, given: WriteOptions): Batch {
+  const listed = limited(items);
+  const operationId = check.toOptions({ ...given, retry: undefined }).operation;
+  const entries = listed.map((item, index) => toEntry(item, itemId(operationId, index)));
+  const lacksId = given.operationId === undefined && listed.some((item) => item.operationId === undefined);
+  if (check.checkFlag(given.retry, "retry") && lacksId) {
+    throw new ArgumentError("retry needs the operationId of the earlier batch, or that of each item.");
+  }
+  return { entries, given: { ...given, operationId } };
+}
+
+export async function putBatch(cluster: Cluster, bucket: string, { entries, given }: Batch) {
+  const { operationId } = given;
   let begunAt = performance.now();
   const endsAt = begunAt + (given.timeoutMs ?? cluster.timeoutMs);
-  await send(cluster, bucket, entries, { ...given, operationId });
+  await send(cluster, bucket, entries, given);
   for (let round = 0; round < RETIMINGS; round++) {
     const tookMs = performance.now() - begunAt;
     begunAt += tookMs;

@@ -2,14 +2,15 @@
 
 import type { Readable } from "node:stream";
 import * as check from "./arguments.ts";
-import { getBatch, putBatch } from "./batch.ts";
+import { getBatch, putBatch, toBatch } from "./batch.ts";
 import type { Cluster } from "./cluster/cluster.ts";
 import { unexpected } from "./cluster/requests.ts";
 import { type Change, type ChangeResult, type ReadResult, toChangeResult, toOperation, toReadResult } from "./crdt.ts";
 import { ArgumentError, ConditionFailedError, NoSuchKeyError, SiblingsError } from "./errors.ts";
-import { errorOf, failureOf } from "./failures.ts";
+import { advised, errorOf, failureOf } from "./failures.ts";
 import { inlined, type Location, piecesOf, streamOf } from "./large/download.ts";
-import { sourceOf, type UploadSource } from "./large/source.ts";
+import { INLINE_BYTES } from "./large/pieces.ts";
+import { type Source, sourceOf, type UploadSource } from "./large/source.ts";
 import { inlineBytes, store } from "./large/upload.ts";
 import { Lease } from "./lease.ts";
 import type * as options from "./options.ts";
@@ -39,6 +40,9 @@ const NAMES = {
 
 /** How long `update` keeps trying while other writes intervene. */
 const UPDATE_MS = 30_000;
+
+const FOR_LARGE =
+  "merge() and update() cannot read such a value. Use get() with allowLarge, download(), and put() with context or ifRevision.";
 
 const hasManifest = ({ manifest }: Version) => manifest !== null;
 
@@ -73,7 +77,7 @@ export class Bucket {
 
   /** Stores a value. By default it replaces the latest versions. A value over 1 MiB takes several requests, as in {@link upload}. */
   async put(key: Bytes, value: Bytes, given: options.PutOptions = {}): Promise<WriteResult> {
-    const put = this.#putFields(key, check.toBuffer(value, "A value"), given);
+    const put = this.#putFields(key, value, given);
     const isSmall = put.value.length <= inlineBytes(this.#cluster, this.name);
     try {
       if (isSmall) return toWriteResult(await this.#cluster.call({ kind: "Put", body: put }, "Put", given));
@@ -91,44 +95,46 @@ export class Bucket {
    * @throws InvalidArgumentError with the reason `"NothingToDelete"` if the key has no value.
    */
   async delete(key: Bytes, given: options.DeleteOptions = {}): Promise<WriteResult> {
-    check.checkOptions(given, NAMES.delete);
-    const body = { bucket: this.name, key: check.toKey(key), replaces: check.toReplaces(given), options: check.toOptions(given) };
+    const body = check.checkWrite(given, NAMES.delete, () => {
+      return { bucket: this.name, key: check.toKey(key), replaces: check.toReplaces(given), options: check.toOptions(given) };
+    });
     return toWriteResult(await this.#cluster.call({ kind: "Delete", body }, "Put", given));
   }
 
   /**
    * Reads all siblings of a key, and replaces them with the value that `combine` returns. A concurrent write is not lost: it remains as
    * a sibling for the next merge. For a missing key, `combine` gets no values.
+   *
+   * The values may have up to 1 MiB. The new one has the expiry, content type and tags of the options, and not those of the old ones.
    */
   async merge(key: Bytes, combine: (values: Buffer[]) => Bytes | Promise<Bytes>, given: options.MergeOptions = {}): Promise<WriteResult> {
-    check.checkOptions(given, NAMES.merge);
-    check.checkFunction(combine, "merge");
+    check.checkWrite(given, NAMES.merge, () => check.checkFunction(combine, "merge"));
     const { signal, timeoutMs, r, strict, session } = given;
-    const { values, context } = await this.get(key, { signal, timeoutMs, r, strict, session });
-    return await this.put(key, await combine(values), { ...given, context });
+    const { values, context } = await this.#readOld(key, { signal, timeoutMs, r, strict, session });
+    return await this.#writeNew(key, await combine(values), { ...given, context });
   }
 
   /**
    * Replaces a value in a consensus bucket with the result of `compute`, by compare-and-set. If another write intervenes, `compute` is
    * called again, for up to 30 seconds. The content type and tags are kept, and the value gets the bucket's time to live.
+   * The old and the new value may have up to 1 MiB.
    */
   async update(
     key: Bytes,
     compute: (value: Buffer | null) => Bytes | Promise<Bytes>,
     given: options.CallOptions = {},
   ): Promise<WriteResult> {
-    check.checkOptions(given, NAMES.call);
-    check.checkFunction(compute, "update");
+    check.checkWrite(given, NAMES.call, () => check.checkFunction(compute, "update"));
     const endsAt = performance.now() + UPDATE_MS;
     for (let spread = 1; ; spread = Math.min(2 * spread, 4)) {
       const begunAt = performance.now();
-      const { versions, revision } = await this.get(key, given);
+      const { versions, revision } = await this.#readOld(key, given);
       const [old] = versions;
       // The S3 gateway's tags describe the old bytes.
       const tags = Object.fromEntries(Object.entries(old?.tags ?? {}).filter(([name]) => !name.startsWith(":")));
       const value = await compute(old?.value ?? null);
       try {
-        return await this.put(key, value, { ...given, ifRevision: revision, contentType: old?.contentType ?? undefined, tags });
+        return await this.#writeNew(key, value, { ...given, ifRevision: revision, contentType: old?.contentType ?? undefined, tags });
       } catch (error) {
         if (!(error instanceof ConditionFailedError) || performance.now() >= endsAt) throw error;
       }
@@ -139,8 +145,8 @@ export class Bucket {
 
   /** Stores up to 1,024 values of up to 1 MiB each, and 16 MiB in all. Each succeeds or fails by itself. */
   async putMany(items: Iterable<options.PutItem>, given: options.WriteOptions = {}): Promise<Outcome<WriteResult>[]> {
-    check.checkOptions(given, NAMES.write);
-    return await putBatch(this.#cluster, this.name, items, given);
+    const batch = check.checkWrite(given, NAMES.write, () => toBatch(items, given));
+    return await putBatch(this.#cluster, this.name, batch);
   }
 
   /** Reads up to 1,024 keys, and returns their outcomes in order. */
@@ -155,8 +161,9 @@ export class Bucket {
 
   /** Changes a counter, set, register or map. A missing key starts as 0 or empty. */
   async change(key: Bytes, change: Change, given: options.WriteOptions = {}): Promise<ChangeResult> {
-    check.checkOptions(given, NAMES.write);
-    const fields = { key: check.toKey(key), change: toOperation(change), options: check.toOptions(given) };
+    const fields = check.checkWrite(given, NAMES.write, () => {
+      return { key: check.toKey(key), change: toOperation(change), options: check.toOptions(given) };
+    });
     const body = { bucket: this.name, ...fields, about: check.NO_METADATA, replaces: null };
     return toChangeResult(await this.#cluster.call({ kind: "Update", body }, "Update", given));
   }
@@ -229,8 +236,9 @@ export class Bucket {
 
   /** Permanently removes a version or delete marker. If it is the newest, the next one becomes current. */
   async deleteVersion(key: Bytes, revision: bigint, given: options.WriteOptions = {}): Promise<void> {
-    check.checkOptions(given, NAMES.write);
-    const fields = { key: check.toKey(key), revision: check.toU64(revision, "A revision"), options: check.toOptions(given) };
+    const fields = check.checkWrite(given, NAMES.write, () => {
+      return { key: check.toKey(key), revision: check.toU64(revision, "A revision"), options: check.toOptions(given) };
+    });
     const body = { bucket: this.name, ...fields, edit: { kind: "Remove" } as const, condition: null };
     // A consensus bucket gives the guarantees of a session by itself.
     await this.#cluster.call({ kind: "EditVersion", body }, "Put", { signal: given.signal, timeoutMs: given.timeoutMs });
@@ -238,7 +246,12 @@ export class Bucket {
 
   /** Streams a value of up to 1 TiB into the cluster in bounded memory. It becomes visible once it is completely stored. */
   async upload(key: Bytes, from: UploadSource, given: options.PutOptions = {}): Promise<WriteResult> {
-    const source = sourceOf(from);
+    let source: Source;
+    try {
+      source = sourceOf(from);
+    } catch (error) {
+      throw check.refusalOf(error, given);
+    }
     try {
       return toWriteResult(await store(this.#cluster, this.#putFields(key, EMPTY, given), source, given));
     } finally {
@@ -289,18 +302,43 @@ export class Bucket {
     return { kind: "Get", body: { bucket: this.name, key: check.toKey(key), options: check.toOptions(given), aboutOnly } };
   }
 
-  #putFields(key: Bytes, value: Buffer, given: options.PutOptions): Put {
-    check.checkOptions(given, NAMES.put);
-    return {
-      bucket: this.name,
-      key: check.toKey(key),
-      value,
-      replaces: check.toReplaces(given),
-      options: check.toOptions(given),
-      expiresAtMs: check.optionalU64(given.expiresAtMs, "expiresAtMs"),
-      ttlMs: check.optionalU64(given.ttlMs, "ttlMs"),
-      about: check.toAbout(given),
-    };
+  /** This does what `checkWrite` does, without the cost of a closure for each put. */
+  #putFields(key: Bytes, value: Bytes, given: options.PutOptions): Put {
+    try {
+      check.checkOptions(given, NAMES.put);
+      return {
+        bucket: this.name,
+        key: check.toKey(key),
+        value: check.toBuffer(value, "A value"),
+        replaces: check.toReplaces(given),
+        options: check.toOptions(given),
+        expiresAtMs: check.optionalU64(given.expiresAtMs, "expiresAtMs"),
+        ttlMs: check.optionalU64(given.ttlMs, "ttlMs"),
+        about: check.toAbout(given),
+      };
+    } catch (error) {
+      throw check.refusalOf(error, given);
+    }
+  }
+
+  /** The read of `merge` and `update`. */
+  async #readOld(key: Bytes, given: options.QuorumOptions): Promise<GetResult> {
+    try {
+      return await this.get(key, given);
+    } catch (error) {
+      throw advised(error, FOR_LARGE);
+    }
+  }
+
+  /** The write of `merge` and `update`. They compute a new value each time, so an operation id cannot make their retry safe. */
+  async #writeNew(key: Bytes, computed: Bytes, given: options.PutOptions): Promise<WriteResult> {
+    const value = check.toBuffer(computed, "The new value");
+    if (value.length > INLINE_BYTES) throw new ArgumentError(`The new value has ${value.length} bytes, which is over 1 MiB. ${FOR_LARGE}`);
+    try {
+      return await this.put(key, value, given);
+    } catch (error) {
+      throw advised(error, "Read the key to find out before you repeat the call.");
+    }
   }
 
   /** Fetches the small values that are stored like large ones, and refuses large ones that the caller could mistake for empty. */

@@ -4,7 +4,7 @@
 export class KvorumError extends Error {
   /** True if it is certain that nothing was written. Otherwise the write may have taken effect, or may still do so. */
   notApplied = true;
-  /** The id of a failed write. Repeat the write with `{ operationId, retry: true }`, and it takes effect once. */
+  /** The id of a failed write, if its call takes one. Repeat the write with `{ operationId, retry: true }`, and it takes effect once. */
   operationId: Buffer | undefined;
 
   override get name(): string {
@@ -12,7 +12,7 @@ export class KvorumError extends Error {
   }
 }
 
-/** The client has refused an argument, a setting or a file, and has not sent it. */
+/** The client has refused an argument, a setting or a file, and has not sent it. A refused retry stays in doubt. */
 export class ArgumentError extends KvorumError {}
 
 /** No node could be reached. */
@@ -97,7 +97,7 @@ export class RequestError extends KvorumError {
   }
 }
 
-/** The write may have been applied. Repeat it with this error's `operationId` and `retry: true`. */
+/** The write may have been applied. If this error has an `operationId`, repeat the write with that and `retry: true`. */
 export class OutcomeUnknownError extends RequestError {
   override notApplied = false;
 }

@@ -32,6 +32,7 @@ const CLASSES: Partial<Record<Failure["kind"], typeof errors.RequestError>> = {
 };
 
 const RETRY = "Repeat it with this error's operationId and retry: true.";
+const DOWNLOAD = "Read it with download(), or get it with allowLarge: true.";
 
 const MESSAGES: Partial<Record<Failure["kind"], string>> = {
   OutcomeUnknown: `The write may have been applied. ${RETRY}`,
@@ -44,7 +45,7 @@ const MESSAGES: Partial<Record<Failure["kind"], string>> = {
   Damaged: "The data is corrupt, and no intact copy is reachable.",
   DiskFull: "The disks are full. Deletes still work.",
   Stopping: "The node is shutting down. Try again.",
-  LargeValue: "The value is over 1 MiB. Read it with download(), or get it with allowLarge: true.",
+  LargeValue: `The value is over 1 MiB. ${DOWNLOAD}`,
   NoSuchUpload: "The upload was aborted. Store the value again.",
   PartsMissing: "Parts of the value have too few fragments. Store the value again.",
   Replaced: "The value was replaced or deleted while it was read. Read the key again.",
@@ -185,4 +186,14 @@ export function inDoubt(error: errors.KvorumError, operation: Buffer): errors.Kv
   }
   told.operationId = operation;
   return told;
+}
+
+/** Replaces the advice of an error, for a call that does not take the options that the usual advice names. */
+export function advised(error: unknown, advice: string): unknown {
+  if (!(error instanceof errors.KvorumError)) return error;
+  const usual = error instanceof errors.LargeValueError ? DOWNLOAD : RETRY;
+  error.message = error.message.replace(usual, advice);
+  if (error.stack) error.stack = error.stack.replace(usual, advice);
+  error.operationId = undefined;
+  return error;
 }

@@ -8,6 +8,7 @@ import { CALL, checkFlag, checkInteger, checkOptions, NO_METADATA, optionNames, 
 import { CLEANUP_MS, type Cluster } from "./cluster/cluster.ts";
 import type { Body } from "./cluster/requests.ts";
 import * as errors from "./errors.ts";
+import { advised } from "./failures.ts";
 import type { CallOptions, LeaseOptions } from "./options.ts";
 import { orError, sleep, unlessAborted, within } from "./waiting.ts";
 import type { Request, Settings } from "./wire/messages.ts";
@@ -119,7 +120,8 @@ export class Lease implements AsyncDisposable {
         return new Lease(claim);
       } catch (error) {
         const isFree = await abandon(claim);
-        throw error instanceof errors.KvorumError ? Object.assign(error, { notApplied: isFree && error.notApplied }) : error;
+        if (error instanceof errors.KvorumError) error.notApplied &&= isFree;
+        throw advised(error, "Call acquireLease() again. A key that this call has left behind expires.");
       }
     });
   }
@@ -148,7 +150,7 @@ export class Lease implements AsyncDisposable {
     checkOptions(options, optionNames(CALL));
     this.#stop(undefined);
     const released = await this.#claim.release(this.#claim.sender(options));
-    if (released instanceof errors.KvorumError) throw released;
+    if (released instanceof errors.KvorumError) throw advised(released, "Call release() again, or let the key expire.");
   }
 
   /** Releases the lease. A failure is ignored, because the key expires and the guarded work is done. */

@@ -3,10 +3,11 @@
 import assert from "node:assert/strict";
 import { getEventListeners } from "node:events";
 import { test } from "node:test";
+import { inspect } from "node:util";
 import { dial } from "../src/transport/dial.ts";
 import { parseEndpoint } from "../src/config/endpoint.ts";
 import { connect, createOperationId, Session } from "../src/index.ts";
-import { failed, FakeNode, getDone, putDone, type Received } from "./fake-node.ts";
+import { failed, FakeNode, getDone, putDone, type Received, TAGS } from "./fake-node.ts";
 
 const optionsOf = (put: Received | undefined) => put?.fields[4] as [Buffer, ...unknown[]];
 
@@ -155,4 +156,62 @@ test("connecting after the client has closed is an ordinary failure, which a bac
 test("a node of another cluster is refused", async () => {
   await using node = await FakeNode.start(() => {});
   await assert.rejects(connect({ endpoints: node.endpoint, cluster: "prod" }), { name: "ConnectionError", message: /fake, not prod/ });
+});
+
+test("a retry that the client refuses stays in doubt, and keeps its id", async () => {
+  await using node = await FakeNode.start(() => {});
+  await using client = await connect(node.endpoint);
+  const [bucket, operationId] = [client.bucket(), createOperationId()];
+  const retry = { operationId, retry: true, timeoutMs: 1000 };
+  const late = { ...retry, timeoutMs: -3 };
+  const calls = [
+    bucket.put("k", "v", late),
+    bucket.put("k", 5 as never, retry),
+    bucket.delete("", retry),
+    bucket.change("k", { increment: 1 }, late),
+    bucket.putMany([{ key: "k", value: "v" }], late),
+    bucket.putMany(
+      Array.from({ length: 1025 }, () => ({ key: "k", value: "v" })),
+      retry,
+    ),
+    bucket.deleteVersion("k", 1n, late),
+    bucket.upload("k", ["v"], late),
+    bucket.upload("k", "a path", retry),
+    bucket.merge("k", () => "v", retry),
+    bucket.update("k", () => "v", retry),
+  ];
+  await Promise.all(calls.map((call) => assert.rejects(call, { name: /^(Argument|TooLarge)Error$/, notApplied: false, operationId })));
+  assert.deepEqual(node.received, []);
+});
+
+test("a retry needs its id, which the items of a batch may have instead", async () => {
+  await using node = await FakeNode.start(({ answer }) => answer([14, [[1, ...putDone().slice(1)]]]));
+  await using client = await connect(node.endpoint);
+  const [bucket, retry] = [client.bucket(), { operationId: undefined, retry: true }];
+  const refusal = { name: "ArgumentError", notApplied: false, message: /retry needs the operationId/ };
+  const item = { key: "k", value: "v", operationId: createOperationId() };
+  await assert.rejects(bucket.change("k", { increment: 1 }, retry), refusal);
+  await assert.rejects(bucket.putMany([item, { key: "l", value: "v" }], retry), refusal);
+  assert.equal((await bucket.putMany([item], retry))[0]?.status, "fulfilled");
+});
+
+test("a call that takes no operation id does not advise a retry with one", async () => {
+  await using node = await FakeNode.start(({ tag, answer }) => answer(tag === TAGS.get ? getDone() : failed(3, Buffer.alloc(16))));
+  await using client = await connect({ endpoints: node.endpoint, timeoutMs: 2000 });
+  const bucket = client.bucket("locks");
+  const calls: [Promise<unknown>, RegExp][] = [
+    [bucket.merge("k", () => "v"), /Read the key/],
+    [bucket.update("k", () => "v"), /Read the key/],
+    [bucket.acquireLease("k", { wait: false }), /acquireLease\(\) again/],
+    [client.createBucket("carts"), /describeBucket/],
+  ];
+  const expected = { notApplied: false, operationId: undefined, stack: /^(?!.*operationId)/s };
+  await Promise.all(calls.map(([call, message]) => assert.rejects(call, { ...expected, message })));
+});
+
+test("a printed client shows no token", async () => {
+  await using node = await FakeNode.start(() => {});
+  await using client = await connect({ endpoints: node.endpoint, token: `kvorum_${"1".repeat(16)}_${"2".repeat(64)}` });
+  const printed = [client, client.bucket(), client.bucket().watch(), client.bucket().download("k")];
+  assert.doesNotMatch(inspect(printed, { depth: Infinity, showHidden: true }), /2{16}/);
 });

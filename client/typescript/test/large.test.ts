@@ -5,7 +5,7 @@ import { Readable } from "node:stream";
 import { text } from "node:stream/consumers";
 import { test } from "node:test";
 import { hash16 } from "../src/blake3.ts";
-import { connect } from "../src/index.ts";
+import { connect, type UploadSource } from "../src/index.ts";
 import { partHash } from "../src/large/pieces.ts";
 import { failed, FakeNode, getDone, putDone, type Received, TAGS } from "./fake-node.ts";
 
@@ -122,4 +122,50 @@ test("a download names a missing key, siblings and an abort", async () => {
   for (const name of ["NoSuchKeyError", "SiblingsError", "AbortError"]) {
     await assert.rejects(text(client.bucket().download("k", { signal: stop.signal })), { name });
   }
+});
+
+test("a source that can be read only once is refused the second time, and not stored as an empty value", async () => {
+  await using node = await FakeNode.start(({ answer }) => answer(failed(33, 5)));
+  await using client = await connect(node.endpoint);
+  const upload = (source: UploadSource) => client.bucket("locks").upload("k", source, { ifRevision: 1n });
+  const refusal = { name: "ArgumentError", message: /Open it again/ };
+  function* generate() {
+    yield "v";
+  }
+  const shared = generate();
+  for (const source of [Readable.from(["v"]), new Blob(["v"]).stream(), generate(), ["v"].values(), { [Symbol.iterator]: () => shared }]) {
+    await assert.rejects(upload(source), { name: "ConditionFailedError" });
+    await assert.rejects(upload(source), refusal);
+  }
+  for (const stream of [Readable.from(["v"]), new Blob(["v"]).stream()]) {
+    await Array.fromAsync(stream);
+    await assert.rejects(upload(stream), refusal);
+  }
+  for (const source of [["v"], new Blob(["v"])].flatMap((each) => [each, each])) {
+    await assert.rejects(upload(source), { name: "ConditionFailedError" });
+  }
+  assert.equal(node.received.map(({ fields }) => String(fields[2])).join(), "v,v,v,v,v,v,v,v,v");
+  await assert.rejects(upload(new Blob([]).stream()), { name: "ConditionFailedError" });
+});
+
+test("merge and update write no value that they could not read again, and say what to use instead", async () => {
+  const large = [[7, 1], Buffer.alloc(0), null, [[[1, 0, CODING, VALUE.length, Buffer.alloc(16)]]]];
+  await using node = await FakeNode.start(({ tag, fields, answer }) => {
+    answer(tag === TAGS.put ? putDone() : String(fields[1]) === "large" ? getDone(large) : getDone());
+  });
+  await using client = await connect(node.endpoint);
+  const bucket = client.bucket("locks");
+  const expected = { notApplied: true, message: /Use get\(\) with allowLarge, download\(\), and put\(\)/ };
+  for (const call of ["merge", "update"] as const) {
+    await assert.rejects(
+      bucket[call]("k", () => VALUE.subarray(0, MIB + 1)),
+      { name: "ArgumentError", ...expected },
+    );
+    await assert.rejects(
+      bucket[call]("large", () => "v"),
+      { name: "LargeValueError", ...expected },
+    );
+    await bucket[call]("k", () => VALUE.subarray(0, MIB));
+  }
+  assert.equal(node.tags.filter((tag) => tag !== TAGS.get).length, 2);
 });

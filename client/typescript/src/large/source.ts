@@ -6,7 +6,7 @@ import { randomUUID } from "node:crypto";
 import { type FileHandle, open, unlink } from "node:fs/promises";
 import { tmpdir } from "node:os";
 import { join } from "node:path";
-import { Readable } from "node:stream";
+import { isErrored, isReadable, Readable } from "node:stream";
 import { toBuffer, typeName } from "../arguments.ts";
 import { ArgumentError, SourceError } from "../errors.ts";
 import type { Bytes } from "../options.ts";
@@ -50,6 +50,22 @@ function bytesSource(bytes: Buffer): Source {
   };
 }
 
+/** The streams and iterators that uploads have taken. Read again, they would end without an error, and so store an empty value. */
+const taken = new WeakSet<object>();
+
+/** Whether other code has read a stream to its end, or still holds it. */
+function isSpent(stream: Readable | ReadableStream): boolean {
+  if (stream instanceof Readable) return stream.readableEnded;
+  return stream.locked || (Readable.isDisturbed(stream) && !isReadable(stream) && !isErrored(stream));
+}
+
+function take(once: object, isUsed = false): void {
+  if (isUsed || taken.has(once)) {
+    throw new ArgumentError("The source was already used, and can be read only once. Open it again for each upload, also for a retry.");
+  }
+  taken.add(once);
+}
+
 class StreamSource implements Source {
   readonly #given: object;
   readonly #chunks: AsyncIterator<Bytes> | Iterator<Bytes>;
@@ -64,7 +80,9 @@ class StreamSource implements Source {
 
   constructor(given: AsyncIterable<Bytes> | Iterable<Bytes>) {
     this.#given = given;
+    if (given instanceof Readable || given instanceof ReadableStream) take(given, isSpent(given));
     this.#chunks = Symbol.asyncIterator in given ? given[Symbol.asyncIterator]() : given[Symbol.iterator]();
+    take(this.#chunks);
     // The iterator reports the error. Without a listener, an error before or after the iteration would end the process.
     if (given instanceof Readable) given.on("error", () => {});
   }
