@@ -201,3 +201,13 @@ func BenchmarkSmallRequests(b *testing.B) {
 		})
 	}
 }
+
+func TestAnotherCallsErrorAsTheContextsCauseSaysNothingAboutThisCall(t *testing.T) {
+	t.Parallel()
+	other := &Error{Code: ErrConditionFailed, MaybeApplied: true, Err: ErrUnreachable}
+	ctx, cancel := context.WithCancelCause(t.Context())
+	cancel(other)
+	_, err := connect(t).Bucket("default").Put(ctx, "k", nil)
+	expectError(t, err, context.Canceled, other)
+	expectNoMatch(t, err, ErrConditionFailed, ErrOutcomeUnknown, ErrUnreachable)
+}

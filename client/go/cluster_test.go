@@ -10,6 +10,7 @@ import (
 	"os/exec"
 	"slices"
 	"strconv"
+	"strings"
 	"testing"
 	"time"
 )
@@ -98,6 +99,22 @@ func expectError(t *testing.T, err error, targets ...error) *Error {
 		t.Fatalf("MaybeApplied is %v: %v", failure.MaybeApplied, err)
 	}
 	return failure
+}
+
+func expectNoMatch(t *testing.T, err error, targets ...error) {
+	t.Helper()
+	for _, target := range targets {
+		if errors.Is(err, target) {
+			t.Errorf("%q matches %q", err, target)
+		}
+	}
+}
+
+func expectText(t *testing.T, err error, text string) {
+	t.Helper()
+	if err == nil || !strings.Contains(err.Error(), text) {
+		t.Errorf("%q does not say %q", err, text)
+	}
 }
 
 func expectValue(t *testing.T, bucket *Bucket, key, want string) {

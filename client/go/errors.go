@@ -83,17 +83,25 @@ func (e *Error) Error() string {
 // Unwrap returns [Error.Err].
 func (e *Error) Unwrap() error { return e.Err }
 
-// Is makes errors.Is match the error's [Code].
+// Is makes errors.Is match the error's [Code], and the context.Cause of a context that has ended the call.
 func (e *Error) Is(target error) bool {
 	switch target {
 	case ErrOutcomeUnknown:
 		return e.MaybeApplied
 	case ErrNotFound:
 		return e.Code == ErrNoSuchVersion || e.Code == ErrInvalidArgument && e.Detail == int(wire.ArgumentNothingToDelete)
-	case context.DeadlineExceeded:
-		return e.Code == ErrDeadlineExceeded
+	case ErrSiblings, ErrLeaseHeld, ErrUnreachable:
+		// Like the codes, these describe this call. The context's cause may be the error of another one.
+		return false
 	}
-	return e.Code != 0 && target == e.Code
+	if code, ok := target.(Code); ok {
+		return e.Code != 0 && code == e.Code
+	}
+	if target == context.DeadlineExceeded && e.Code == ErrDeadlineExceeded {
+		return true
+	}
+	ended, ok := errors.AsType[*cluster.EndedError](e.Err)
+	return ok && errors.Is(ended.Cause, target)
 }
 
 // A subject is what an error is about.

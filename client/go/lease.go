@@ -18,6 +18,8 @@ const (
 	// The shares of the time to live after which a lease is renewed, and lost. The rest is a margin, also for the nodes' clocks.
 	renewAt = 0.25
 	loseAt  = 0.7
+	// releasePatience is how long a release, or a failed acquisition, tries to delete the key after its context has ended.
+	releasePatience = 2 * time.Second
 )
 
 // A Lease is a lock with a time to live: a key in a consensus bucket that its holder keeps renewing. It excludes kv lock and the leases of
@@ -47,6 +49,7 @@ type Lease struct {
 func (l *Lease) Token() uint64 { return l.token }
 
 // Context returns a context that ends when the lease is lost or released. Its context.Cause is that of [Lease.Err].
+// It outlives the context that was given to [Bucket.Acquire], and has none of its values.
 func (l *Lease) Context() context.Context { return l.ctx }
 
 // Done returns a channel that is closed when the lease is lost or released. After a loss, stop at once: 30 % of the time to live
@@ -70,9 +73,13 @@ func (l *Lease) Err() error {
 
 // Release ends the lease, and deletes its key so that the next holder need not wait. It fails with [ErrLeaseLost] if the key was no
 // longer this lease's. After another error the lease expires by itself, and Release may be called again.
+//
+// It tries for at least two seconds even if the context has ended, so it can be deferred with any context, including the lease's own.
 func (l *Lease) Release(ctx context.Context) error {
 	l.end(l.bucket.readError("lease", l.key, ErrLeaseReleased))
 	l.tasks.Wait()
+	ctx, cancel := lastingAtLeast(ctx, releasePatience)
+	defer cancel()
 	wasHeld, err := l.deleteKey(ctx)
 	l.mutex.Lock()
 	defer l.mutex.Unlock()
@@ -80,6 +87,22 @@ func (l *Lease) Release(ctx context.Context) error {
 		err = fmt.Errorf("%w: %w", ErrLeaseLost, errKeyChanged)
 	}
 	return l.bucket.writeError("release", l.key, nil, err)
+}
+
+// lastingAtLeast returns a context that ends with its parent, but not before this time has passed.
+func lastingAtLeast(parent context.Context, least time.Duration) (context.Context, context.CancelFunc) {
+	ctx, cancel := context.WithCancelCause(context.WithoutCancel(parent))
+	timer := time.AfterFunc(least, func() {
+		select {
+		case <-parent.Done():
+			cancel(parent.Err())
+		case <-ctx.Done():
+		}
+	})
+	return ctx, func() {
+		timer.Stop()
+		cancel(nil)
+	}
 }
 
 var errKeyChanged = errors.New("its key has expired, or was changed by another client")

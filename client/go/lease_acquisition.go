@@ -17,8 +17,6 @@ import (
 const (
 	defaultLeaseTTL  = 15 * time.Second
 	shortestLeaseTTL = time.Second
-	// abandonPatience is how long a failed acquisition tries to release what it may have taken.
-	abandonPatience = 2 * time.Second
 )
 
 var errLeaseVersioning = invalid("the bucket has versioning, so a lease would soon reach the limit of versions: use another bucket")
@@ -170,13 +168,13 @@ func (a *acquisition) abandon(ctx context.Context) (isClean bool) {
 	if !a.mayBeTaken && a.unsettled == nil {
 		return true
 	}
-	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), abandonPatience)
+	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), releasePatience)
 	defer cancel()
 	isSettled := true
 	if a.unsettled != nil {
 		// The release must not overtake the write. Once its retry has succeeded or failed the condition, no attempt can take effect later.
 		a.unsettled.Options.Retry = true
-		_, err := a.lease.bucket.do[*wire.PutResponse](ctx, a.unsettled, &settings{timeout: abandonPatience / 2})
+		_, err := a.lease.bucket.do[*wire.PutResponse](ctx, a.unsettled, &settings{timeout: releasePatience / 2})
 		isSettled = !cluster.MaybeApplied(err)
 	}
 	wasHeld, err := a.lease.deleteKey(ctx)

@@ -95,3 +95,47 @@ func TestALeaseSurvivesARenewalWithAnUnknownOutcomeButNotAnotherWriter(t *testin
 	expectError(t, lease.Release(ctx), ErrLeaseLost)
 	expectValue(t, bucket, key, "another holder")
 }
+
+func TestALeaseOutlivesItsAcquisitionAndIsReleasedUnderAnEndedContext(t *testing.T) {
+	t.Parallel()
+	bucket := connect(t).Bucket("registers")
+	for _, usesOwnContext := range []bool{false, true} {
+		ctx, cancel := context.WithCancel(t.Context())
+		key := newKey(t)
+		lease := must(bucket.Acquire(ctx, key, WithTTL(time.Hour)))
+		cancel()
+		if check(lease.Context().Err()); usesOwnContext {
+			ctx = lease.Context()
+		}
+		// On a busy machine the release may run out of time.
+		eventually(t, func() error { return lease.Release(ctx) })
+		if must(bucket.Get(t.Context(), key)).Exists() {
+			t.Error("the key is still held")
+		}
+	}
+}
+
+func TestAReleaseUnderAnEndedContextGivesUp(t *testing.T) {
+	t.Parallel()
+	relay, client := startRelay(t)
+	lease := must(client.Bucket("registers").Acquire(t.Context(), newKey(t), WithTTL(time.Hour)))
+	relay.play(func(*exchange) {})
+	expectError(t, lease.Release(lease.Context()), context.Canceled)
+}
+
+func TestACallUnderALostLeaseSaysSo(t *testing.T) {
+	t.Parallel()
+	client, key := connect(t), newKey(t)
+	lease := must(client.Bucket("registers").Acquire(t.Context(), key, WithTTL(time.Hour)))
+	age(lease, time.Hour)
+	<-lease.Done()
+	ctx, bucket := lease.Context(), client.Bucket("default")
+	for _, err := range []error{
+		errorOf(bucket.Put(ctx, key, nil)),
+		errorOf(bucket.Get(ctx, key, WithSession(&Session{}))),
+		errorOf(bucket.Upload(ctx, key, stream(nil))),
+		errorOf(Connect(ctx, Config{Endpoints: devEndpoints})),
+	} {
+		expectError(t, err, ErrLeaseLost, context.Canceled)
+	}
+}

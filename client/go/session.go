@@ -41,7 +41,7 @@ func (s *Session) enter(ctx context.Context, call *cluster.Call) error {
 		call.Session = new(s.Token())
 		return nil
 	case <-ctx.Done():
-		return ctx.Err()
+		return cluster.Ended(ctx)
 	}
 }
 

@@ -3,6 +3,7 @@ package cluster
 import (
 	"cmp"
 	"context"
+	"errors"
 	"slices"
 	"sync"
 	"time"
@@ -134,7 +135,7 @@ func (o *operation) recycle() {
 func (o *operation) run() (wire.Response, *Failure) {
 	for now := o.begun; ; now = time.Now() {
 		if err := o.cluster.Interruption(o.ctx); err != nil {
-			if err == context.DeadlineExceeded {
+			if errors.Is(err, context.DeadlineExceeded) {
 				o.expireFlights(o.end.Add(o.grace))
 			}
 			return o.verdict(err)

@@ -104,7 +104,7 @@ func (c *Cluster) Interruption(ctx context.Context) error {
 	if c.lifetime.Err() != nil {
 		return ErrClosed
 	}
-	return ctx.Err()
+	return Ended(ctx)
 }
 
 // Pause waits for some time, and then returns the [Cluster.Interruption].

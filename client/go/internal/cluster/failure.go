@@ -40,6 +40,28 @@ func (f *Failure) Error() string {
 
 func (f *Failure) Unwrap() error { return f.Cause }
 
+// An EndedError is the error of a context that has a cause of its own.
+type EndedError struct {
+	Err error
+	// Cause is not unwrapped: it may be the failure of another call, which says nothing about this one.
+	Cause error
+}
+
+func (e *EndedError) Error() string { return e.Err.Error() + ": " + e.Cause.Error() }
+func (e *EndedError) Unwrap() error { return e.Err }
+
+// Ended is like ctx.Err, but keeps the context's cause.
+func Ended(ctx context.Context) error {
+	err := ctx.Err()
+	if err == nil {
+		return nil
+	}
+	if cause := context.Cause(ctx); cause != err {
+		return &EndedError{Err: err, Cause: cause}
+	}
+	return err
+}
+
 // RefusalOf returns the node's error in a failure, or nil.
 func RefusalOf(err error) wire.Error {
 	if failure, ok := errors.AsType[*Failure](err); ok {

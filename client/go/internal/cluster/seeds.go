@@ -49,8 +49,8 @@ func (c *Cluster) askSeeds(ctx context.Context) *Failure {
 		return nil
 	}
 	failure := unreachable(reasons)
-	if ctx.Err() != nil {
-		failure.Cause = fmt.Errorf("%w: %w", failure.Cause, ctx.Err())
+	if err := Ended(ctx); err != nil {
+		failure.Cause = fmt.Errorf("%w: %w", failure.Cause, err)
 	}
 	return failure
 }
