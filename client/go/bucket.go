@@ -56,6 +56,9 @@ func (b *Bucket) put(ctx context.Context, request *wire.PutRequest, value []byte
 //
 // A reader with ReadAt and Seek, such as a file, needs about 25 MiB of memory. Any other needs 64 MiB more, to resend a part.
 // If the upload fails or the context ends, Upload takes up to three more seconds to remove the stored parts. It cannot interrupt a Read.
+//
+// After an error, a reader that can seek and a bytes.Buffer are back where they began. Open any other reader again before another try,
+// or that stores only the rest. With [WithRetry], such a reader is refused if it is at its end.
 func (b *Bucket) Upload(ctx context.Context, key string, value io.Reader, options ...Option) (WriteResult, error) {
 	s, err := b.prepare(forPut, key, options)
 	if err == nil && value == nil {

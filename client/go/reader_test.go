@@ -152,3 +152,35 @@ func TestASmallValueThatNeedsAnUploadStillReadsAsASmallOne(t *testing.T) {
 		t.Error("the upload was not finished under the id that belongs to the put")
 	}
 }
+
+func TestAFailedUploadLeavesItsReaderReadyForAnotherTry(t *testing.T) {
+	t.Parallel()
+	ctx, bucket := t.Context(), connect(t).Bucket("registers")
+	for _, size := range []int{100, wire.ValueBytes + 100} {
+		content, path := randomBytes(size), filepath.Join(t.TempDir(), "file")
+		check(os.WriteFile(path, content, 0o600))
+		file := must(os.Open(path))
+		defer file.Close()
+		onlySeeks := struct{ io.ReadSeeker }{bytes.NewReader(content)}
+		for _, reader := range []io.Reader{file, bytes.NewReader(content), bytes.NewBuffer(content), onlySeeks} {
+			key := newKey(t)
+			must(io.ReadFull(reader, make([]byte, 10)))
+			expectError(t, errorOf(bucket.Upload(ctx, key, reader, IfRevision(9))), ErrConditionFailed)
+			must(bucket.Upload(ctx, key, reader))
+			if stored := must(io.ReadAll(must(bucket.Open(ctx, key)))); !bytes.Equal(stored, content[10:]) {
+				t.Errorf("%T: %d of %d bytes were stored", reader, len(stored), size-10)
+			}
+		}
+	}
+}
+
+func TestASpentStreamIsNotRetriedAsAnEmptyValue(t *testing.T) {
+	t.Parallel()
+	ctx, bucket, key, reader := t.Context(), connect(t).Bucket("registers"), newKey(t), stream([]byte("new"))
+	must(bucket.Put(ctx, key, []byte("old")))
+	expectText(t, errorOf(bucket.Upload(ctx, key, reader, IfAbsent())), "open it again")
+	expectError(t, errorOf(bucket.Upload(ctx, key, reader, WithRetry(NewOperationID()))), ErrOutcomeUnknown)
+	expectValue(t, bucket, key, "old")
+	must(bucket.Upload(ctx, key, stream([]byte("new")), WithRetry(NewOperationID())))
+	expectValue(t, bucket, key, "new")
+}

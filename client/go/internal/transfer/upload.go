@@ -5,8 +5,10 @@
 package transfer
 
 import (
+	"bytes"
 	"cmp"
 	"context"
+	"fmt"
 	"io"
 	"slices"
 	"time"
@@ -34,7 +36,34 @@ func InlineBytes(c *cluster.Cluster, bucket string) int {
 }
 
 // Store runs a put whose value comes from a reader. The call has the put's timeout and session. The put's operation id may change.
+//
+// After a failure, the reader is back where it began, or else the error says so: a second try would store only the rest.
 func Store(ctx context.Context, c *cluster.Cluster, call cluster.Call, put *wire.PutRequest, value io.Reader) (*wire.PutResponse, error) {
+	if buffer, ok := value.(*bytes.Buffer); ok {
+		done, err := Store(ctx, c, call, put, bytes.NewReader(buffer.Bytes()))
+		if err == nil {
+			buffer.Reset()
+		}
+		return done, err
+	}
+	rewind := markPosition(value)
+	if rewind == nil && put.Options.Retry {
+		value = &unspentReader{reader: value}
+	}
+	done, err := store(ctx, c, call, put, value)
+	if err == nil || rewind != nil && rewind() == nil {
+		return done, err
+	}
+	failure := cluster.AsFailure(err)
+	if failure.Cause == nil {
+		failure.Cause = errSpent
+	} else {
+		failure.Cause = fmt.Errorf("%w; %w", failure.Cause, errSpent)
+	}
+	return nil, failure
+}
+
+func store(ctx context.Context, c *cluster.Cluster, call cluster.Call, put *wire.PutRequest, value io.Reader) (*wire.PutResponse, error) {
 	ctx, cancel := c.Bind(ctx)
 	defer cancel()
 	source, size := newSource(ctx, value)
