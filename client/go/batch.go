@@ -96,7 +96,7 @@ func addItems(request *wire.BatchPutRequest, items []BatchItem) error {
 		id := request.Options.Operation
 		binary.BigEndian.PutUint16(id[:], binary.BigEndian.Uint16(id[:])^uint16(index+1))
 		request.Items = append(request.Items, wire.PutItem{
-			Key: item.Key, Value: item.Value, Replaces: s.replaces, Operation: id, ExpiresAtMs: s.expiresAtMs, TTLMs: s.ttlMs,
+			Key: item.Key, Value: item.Value, Replaces: s.replaces, Operation: id, ExpiresAtMs: s.expiresAtMs, TTLMs: s.ttlMs(),
 		})
 		request.About = append(request.About, s.about())
 	}

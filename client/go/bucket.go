@@ -37,7 +37,7 @@ func (b *Bucket) Put(ctx context.Context, key string, value []byte, options ...O
 
 func (b *Bucket) putRequest(key string, s *settings) *wire.PutRequest {
 	return &wire.PutRequest{
-		Bucket: b.name, Key: key, Replaces: s.replaces, Options: s.request, ExpiresAtMs: s.expiresAtMs, TTLMs: s.ttlMs, About: s.about(),
+		Bucket: b.name, Key: key, Replaces: s.replaces, Options: s.request, ExpiresAtMs: s.expiresAtMs, TTLMs: s.ttlMs(), About: s.about(),
 	}
 }
 

@@ -39,7 +39,8 @@ type BucketSettings struct {
 	N int
 	// R and W are the read and write quorums, from 1 to N. The default is a majority.
 	R, W int
-	// TTL is the time to live of values that are written without one. The default is no expiry.
+	// TTL is the time to live of values that are written without one: at least a millisecond. The default is no expiry.
+	// CRDTs cannot expire.
 	TTL time.Duration
 	// Versioning keeps the old versions of each key. It needs [RuleConsensus].
 	Versioning bool
@@ -99,8 +100,9 @@ func (s BucketSettings) encode() (encoded wire.Settings, err error) {
 		return encoded, invalidArgument(wire.ArgumentClass)
 	case s.Rule < 0 || s.Rule > RuleConsensus:
 		return encoded, invalid("%d is not a merge rule: use a constant such as RuleSiblings", s.Rule)
-	case s.TTL < 0:
-		return encoded, invalid("the time to live must not be negative")
+	}
+	if err := checkTTL(s.TTL); err != nil {
+		return encoded, err
 	}
 	encoded = wire.Settings{Class: class, Rule: wire.MergeRule(cmp.Or(s.Rule, RuleSiblings))}
 	encoded.R.IsSet, encoded.R.Value = s.R != 0, quorum(s.R)

@@ -64,16 +64,18 @@ func (b *Bucket) acquire(ctx context.Context, key string, waits bool, options []
 
 func (b *Bucket) newLease(key string, options []Option) (*Lease, error) {
 	s, err := b.prepare(forLease, key, options)
+	ttl := defaultLeaseTTL
+	if s.ttl.IsSet {
+		ttl = s.ttl.Value
+	}
+	if ttl < shortestLeaseTTL {
+		err = invalid("the time to live of a lease is %v, but must be at least 1s", ttl)
+	}
 	if err != nil {
 		return nil, err
 	}
-	ttl := defaultLeaseTTL
-	if s.ttlMs.IsSet {
-		ttl = time.Duration(s.ttlMs.Value) * time.Millisecond
-	}
-	if ttl < shortestLeaseTTL {
-		return nil, invalid("the time to live of a lease is %v, but must be at least 1s", ttl)
-	}
+	// The cluster counts whole milliseconds, and the lease must not outlast its key.
+	ttl = ttl.Truncate(time.Millisecond)
 	host, _ := os.Hostname()
 	holder := fmt.Appendf(nil, "process %d on %s (%016x)", os.Getpid(), host, rand.Uint64())
 	lease := &Lease{bucket: b, key: key, holder: holder, ttl: ttl, timeout: min(cmp.Or(s.timeout, b.cluster.Timeout()), ttl/2)}

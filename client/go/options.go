@@ -48,10 +48,11 @@ type settings struct {
 	timeout time.Duration
 	session *Session
 
-	replaces           wire.Replaces
-	ttlMs, expiresAtMs wire.Optional[uint64]
-	contentType        wire.Optional[string]
-	tags               []wire.Tag
+	replaces    wire.Replaces
+	ttl         wire.Optional[time.Duration]
+	expiresAtMs wire.Optional[uint64]
+	contentType wire.Optional[string]
+	tags        []wire.Tag
 
 	allowsLarge bool
 	start       int64
@@ -84,6 +85,10 @@ func newSettings(kind scope, options []Option) (settings, error) {
 		}
 	}
 	return changed, failure
+}
+
+func (s *settings) ttlMs() wire.Optional[uint64] {
+	return wire.Optional[uint64]{Value: ttlMs(s.ttl.Value), IsSet: s.ttl.IsSet}
 }
 
 func (s *settings) about() wire.About {
@@ -190,21 +195,26 @@ func replacing(name string, also scope, replaces wire.Replaces) Option {
 }
 
 // WithTTL makes a value expire this long after the write, by the cluster's clock. Zero means never, whatever the bucket's TTL.
-// For a lease, it is how long the lease outlasts a holder that has died.
+// Any other time must be at least a millisecond. For a lease, it is how long the lease outlasts a holder that has died.
 func WithTTL(ttl time.Duration) Option {
-	if ttl < 0 {
-		return refuse("WithTTL", invalid("the time to live must not be negative"))
-	}
-	return set("WithTTL", forValues|forLease, func(s *settings) { s.ttlMs = wire.Some(ttlMs(ttl)) })
+	return Option{"WithTTL", forValues | forLease, func(s *settings) error {
+		s.ttl = wire.Some(ttl)
+		return checkTTL(ttl)
+	}}
 }
 
-// ttlMs keeps a positive time positive, because 0 means "never".
-func ttlMs(ttl time.Duration) uint64 {
-	if ttl == 0 {
-		return 0
+// checkTTL refuses a tiny time, which is usually a number of seconds without its unit. The value would vanish at once.
+func checkTTL(ttl time.Duration) error {
+	switch {
+	case ttl < 0:
+		return invalid("the time to live is %v, but must not be negative", ttl)
+	case ttl > 0 && ttl < time.Millisecond:
+		return invalid("the time to live is %v, but must be 0 or at least 1ms: give it a unit, as in 60*time.Second", ttl)
 	}
-	return uint64(max(ttl.Milliseconds(), 1))
+	return nil
 }
+
+func ttlMs(ttl time.Duration) uint64 { return uint64(ttl.Milliseconds()) }
 
 // WithExpiry makes a value expire at this time. It takes precedence over [WithTTL].
 func WithExpiry(at time.Time) Option {
