@@ -44,7 +44,9 @@ func TestBadInputIsExplainedAndNotSent(t *testing.T) {
 		"N must be from 1 to 5":     errorOf(client.CreateBucket(ctx, "b", BucketSettings{N: 6})),
 		"only empty texts":          errorOf(Connect(ctx, Config{Endpoints: []string{""}})),
 		"not an access token":       errorOf(Connect(ctx, Config{Endpoints: []string{relay.address}, Token: "secret"})),
-		"the certificate and the k": errorOf(Connect(ctx, Config{Endpoints: []string{relay.address}, KeyFile: "client.key"})),
+		"Config.CertificateFile":    errorOf(Connect(ctx, Config{Endpoints: []string{relay.address}, KeyFile: "client.key"})),
+		"Config.KeyFile":            errorOf(Connect(ctx, Config{Endpoints: []string{relay.address}, CertificateFile: "c.pem"})),
+		"Config.CAFile":             errorOf(Connect(ctx, Config{Endpoints: []string{relay.address}, RevokedFile: "r.pem"})),
 	} {
 		if expectError(t, err, ErrInvalidArgument); !strings.Contains(err.Error(), advice) {
 			t.Errorf("%q does not say %q", err, advice)

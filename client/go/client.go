@@ -22,6 +22,7 @@ const defaultTimeout = 10 * time.Second
 // of kv dev. The file and KVORUM_TOKEN then also supply the credentials that are not given here.
 type Config struct {
 	// Endpoints have the form [tls://|plain://][ID@]HOST:PORT. One that answers is enough.
+	// A bare loopback address may use plaintext, for kv dev. With tls:// or an ID it never does.
 	Endpoints []string
 	// File is a config file of kv to use in place of the usual one. Its credentials apply to all endpoints.
 	File string

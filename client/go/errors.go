@@ -14,7 +14,8 @@ import (
 var (
 	// ErrClosed says that [Client.Close] was called.
 	ErrClosed = cluster.ErrClosed
-	// ErrUnreachable says that no node could be reached, or that all have refused the connection.
+	// ErrUnreachable says that no node could be reached, or none proved to be of the right cluster. Refused credentials are
+	// [ErrUnauthenticated] instead.
 	ErrUnreachable = cluster.ErrUnreachable
 	// ErrNotFound says that a key has no value, where one is needed. A get of such a key is no error, because it has a causal context.
 	ErrNotFound = errors.New("the key has no value")

@@ -116,7 +116,10 @@ func unreachable(reasons []error) *Failure {
 			failure.Refusal = refusal
 		}
 	}
-	if len(texts) > 0 {
+	if isDenial(failure.Refusal) {
+		// Waiting does not help, so a caller that retries while the cluster is unreachable must not match this.
+		failure.Cause = errors.New(strings.Join(texts, "; "))
+	} else if len(texts) > 0 {
 		failure.Cause = fmt.Errorf("%w: %s", ErrUnreachable, strings.Join(texts, "; "))
 	}
 	return failure

@@ -127,7 +127,7 @@ func (f *configFile) rememberedMembers() []transport.Endpoint {
 	}
 	members, _ := transport.ParseEndpoints(strings.Join(saved.Members, ","))
 	return slices.DeleteFunc(members, func(member transport.Endpoint) bool {
-		return member.Security != transport.TLS || slices.Contains(configured, member)
+		return member.Security != transport.TLS || !member.NamesNode() || slices.Contains(configured, member)
 	})
 }
 

@@ -35,7 +35,7 @@ type RefusedError struct {
 func (e *RefusedError) Error() string { return "the node refused the connection" }
 
 // errNoTLS says that the handshake ended before the peer had shown a certificate.
-var errNoTLS = errors.New("the port does not speak TLS")
+var errNoTLS = errors.New("the port does not speak TLS: check that it is a node's client port")
 
 // Dial connects and exchanges greetings. The caller must then run [Conn.Serve].
 func (d Dialer) Dial(ctx context.Context, endpoint Endpoint) (*Conn, error) {
@@ -51,12 +51,12 @@ func (d Dialer) Dial(ctx context.Context, endpoint Endpoint) (*Conn, error) {
 }
 
 func (d Dialer) dial(ctx context.Context, endpoint Endpoint, isPlain bool) (*Conn, error) {
-	errNotLoopback := errors.New("plaintext is for loopback only: name the cluster's CA to use TLS")
+	errNotLoopback := errors.New("plaintext is for loopback only: to use TLS, set " + caSetting)
 	if isPlain && !endpoint.IsLoopback() {
 		return nil, errNotLoopback
 	}
 	if !isPlain && d.Identity == nil {
-		return nil, errors.New("an endpoint with a node id uses TLS: name the cluster's CA")
+		return nil, errors.New("an endpoint with tls:// or a node id uses TLS: set " + caSetting)
 	}
 	socket, err := (&net.Dialer{Timeout: dialPatience}).DialContext(ctx, "tcp", endpoint.Address())
 	if failed, ok := errors.AsType[*net.OpError](err); ok {
@@ -87,7 +87,7 @@ func (d Dialer) open(socket net.Conn, node wire.NodeID, isPlain bool) (*Conn, er
 	if !isPlain {
 		secure := tls.Client(socket, d.Identity.config(&node))
 		if err := secure.Handshake(); isForeignProtocol(err) {
-			return nil, fmt.Errorf("%w: %v", errNoTLS, err)
+			return nil, fmt.Errorf("%w (%v)", errNoTLS, err)
 		} else if err != nil {
 			return nil, err
 		}
@@ -99,13 +99,32 @@ func (d Dialer) open(socket net.Conn, node wire.NodeID, isPlain bool) (*Conn, er
 		return nil, fmt.Errorf("another node answered: %s", welcome.Node)
 	case err == nil:
 		return newConn(socket, stream, welcome), nil
-	case strings.HasSuffix(err.Error(), "tls: revoked certificate"):
-		// The package tls has no type for a received alert.
-		return nil, &RefusedError{&wire.UnauthenticatedError{Reason: wire.AccessRefusalRevoked}}
 	case isPlain && (isForeignProtocol(err) || errors.Is(err, wire.ErrMalformed)):
-		return nil, fmt.Errorf("no greeting in plaintext (%v): if the node uses TLS, name the cluster's CA", err)
+		hint := "if the node uses TLS, set " + caSetting + "; otherwise check that this is its client port"
+		if d.Identity != nil {
+			hint = "check that this is a node's client port, and leave out plain:// if it uses TLS"
+		}
+		return nil, fmt.Errorf("%s (no greeting in plaintext: %v)", hint, err)
+	}
+	if _, alert, ok := strings.Cut(err.Error(), "remote error: tls: "); ok {
+		if reason, ok := certificateAlerts[alert]; ok {
+			return nil, &RefusedError{&wire.UnauthenticatedError{Reason: reason}}
+		}
 	}
 	return nil, err
+}
+
+// certificateAlerts are those with which a node refuses the client's certificate. The package tls has no type for a received alert.
+var certificateAlerts = map[string]wire.AccessRefusal{
+	"revoked certificate":           wire.AccessRefusalRevoked,
+	"expired certificate":           wire.AccessRefusalExpired,
+	"certificate required":          wire.AccessRefusalNothing,
+	"bad certificate":               wire.AccessRefusalWrong,
+	"unsupported certificate":       wire.AccessRefusalWrong,
+	"unknown certificate":           wire.AccessRefusalWrong,
+	"unknown certificate authority": wire.AccessRefusalWrong,
+	// This one answers a certificate from another authority of the same name.
+	"error decrypting message": wire.AccessRefusalWrong,
 }
 
 // isForeignProtocol reports whether the peer has closed the connection or has answered in another protocol.

@@ -97,7 +97,7 @@ func TestOnlyAVerifiedNodeGetsAGreeting(t *testing.T) {
 		{certificate: revoked, failure: "revoked"},
 	} {
 		endpoint, greetings := serve(t, &tls.Config{Certificates: []tls.Certificate{*test.certificate}, MaxVersion: test.version})
-		endpoint.Node = test.wanted
+		endpoint.Node, endpoint.Security = test.wanted, TLS
 		conn, err := dialer.Dial(t.Context(), endpoint)
 		if err == nil {
 			conn.Close()
@@ -116,7 +116,7 @@ func TestPlaintextIsOnlyForBareLoopbackEndpoints(t *testing.T) {
 	elsewhere := Endpoint{Host: "0.0.0.0", Port: endpoint.Port, Security: Plain}
 	named := Endpoint{Host: endpoint.Host, Port: endpoint.Port, Node: someNode, Security: TLS}
 	for _, dialer := range []Dialer{{}, {Identity: identity}} {
-		for _, refused := range []Endpoint{elsewhere, named} {
+		for _, refused := range []Endpoint{elsewhere, named, must(ParseEndpoint("tls://" + endpoint.Address()))} {
 			if _, err := dialer.Dial(t.Context(), refused); err == nil || greetings.Load() > 0 {
 				t.Fatalf("%+v was greeted in plaintext", refused)
 			}

@@ -87,8 +87,6 @@ func parseEndpoint(text string) (endpoint Endpoint, err error) {
 		if text = rest; endpoint.Security == Either {
 			endpoint.Security = TLS
 		}
-	} else if endpoint.Security == TLS {
-		return endpoint, errors.New("over quic:// and tls:// the endpoint must name the node: ID@HOST:PORT")
 	}
 	host, port, err := net.SplitHostPort(text)
 	number, portErr := strconv.ParseUint(port, 10, 16)

@@ -14,6 +14,7 @@ func TestEndpointsAreParsedAsUsersTypeThem(t *testing.T) {
 	for text, want := range map[string]Endpoint{
 		"db1:7401":                             {Host: "db1", Port: 7401},
 		` "db1:7401/" `:                        {Host: "db1", Port: 7401},
+		"tls://127.0.0.1:1":                    {Host: "127.0.0.1", Port: 1, Security: TLS},
 		"plain://[::1]:1":                      {Host: "::1", Port: 1, Security: Plain},
 		nodeDigits + "@db1:7401":               {Host: "db1", Port: 7401, Node: node, Security: TLS},
 		"QUIC://" + nodeDigits + "@db1:7401":   {Host: "db1", Port: 7401, Node: node, Security: TLS},
@@ -34,7 +35,6 @@ func TestAWrongEndpointIsExplainedWithoutItsSecret(t *testing.T) {
 		"::1:7401":                   "a port",
 		":7401":                      "the host",
 		"http://db1:7401":            "the scheme",
-		"tls://db1:7401":             "must name the node",
 		"tls://user:5ec2e7@db1:7401": "node id",
 		token + "@db1:7401":          "node id",
 		token + ":7401":              "the host",

@@ -15,6 +15,8 @@ import (
 const (
 	alpn           = "kvorum-client/1"
 	nodeNameSuffix = ".node.kvorum.internal"
+	// caSetting tells a user where to name the certificate authority.
+	caSetting = "Config.CAFile, or ca in the config file"
 )
 
 // IdentityFiles are the paths of the PEM files of an [Identity].
@@ -35,8 +37,13 @@ func (files IdentityFiles) Load() (*Identity, error) {
 	if files == (IdentityFiles{}) {
 		return nil, nil
 	}
-	if files.CA == "" || (files.Certificate == "") != (files.Key == "") {
-		return nil, errors.New("name the CA alone, or the CA, the certificate and the key; a revocation list needs the CA too")
+	switch {
+	case files.Certificate != "" && files.Key == "":
+		return nil, errors.New("the client certificate has no key: set Config.KeyFile, or key in the config file")
+	case files.Certificate == "" && files.Key != "":
+		return nil, errors.New("the key has no client certificate: set Config.CertificateFile, or certificate in the config file")
+	case files.CA == "":
+		return nil, errors.New("a client certificate or a revocation list needs the cluster's authority: set " + caSetting)
 	}
 	identity := &Identity{roots: x509.NewCertPool(), revoked: map[string]bool{}}
 	authority, err := textfile.ReadPEM(files.CA)

@@ -1,0 +1,61 @@
+package kvorum
+
+import (
+	"io"
+	"net"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"strings"
+	"testing"
+)
+
+var unknownToken = "kvorum_0123456789abcdef_" + strings.Repeat("5ec2", 16)
+
+// findFile returns the path of the file that a setting in a folder's config.toml names.
+func findFile(folder, setting string) string {
+	_, rest, _ := strings.Cut(string(must(os.ReadFile(filepath.Join(folder, "config.toml")))), "\n"+setting+" = \"")
+	name, _, _ := strings.Cut(rest, `"`)
+	return filepath.Join(folder, name)
+}
+
+func TestASecureNodeExplainsWhatAClientLacks(t *testing.T) {
+	t.Parallel()
+	address, folder, token := startSecureNode(t)
+	config := Config{Endpoints: []string{"tls://" + address}, CAFile: findFile(folder, "ca"), Token: token, Timeout: patience}
+	client := must(Connect(t.Context(), config))
+	defer client.Close()
+	expectText(t, errorOf(client.Bucket("default").Put(t.Context(), "k", nil)), "right write on the bucket default")
+
+	foreign := filepath.Join(t.TempDir(), "cluster")
+	runProgram(t, exec.Command(os.Getenv("KV"), "cluster", "init", "--node=n1=127.0.0.1:1", "--partitions=64", "--out="+foreign))
+	foreign = filepath.Join(foreign, "client")
+	for _, refused := range []Config{
+		{},
+		{Token: unknownToken},
+		{CertificateFile: findFile(foreign, "certificate"), KeyFile: findFile(foreign, "key")},
+	} {
+		refused.Endpoints, refused.CAFile, refused.Timeout = config.Endpoints, config.CAFile, patience
+		_, err := Connect(t.Context(), refused)
+		expectError(t, err, ErrUnauthenticated)
+		expectNoMatch(t, err, ErrUnreachable)
+	}
+	_, err := Connect(t.Context(), Config{Endpoints: []string{address}, Timeout: patience})
+	expectText(t, err, address+": if the node uses TLS, set Config.CAFile")
+}
+
+func TestAnHTTPPortGetsAHintFirst(t *testing.T) {
+	t.Parallel()
+	listener := must(net.Listen("tcp", "127.0.0.1:0"))
+	defer listener.Close()
+	go func() {
+		if socket, err := listener.Accept(); err == nil {
+			defer socket.Close()
+			io.WriteString(socket, "HTTP/1.1 400 Bad Request\r\n\r\n")
+			io.Copy(io.Discard, socket)
+		}
+	}()
+	address := listener.Addr().String()
+	_, err := Connect(t.Context(), Config{Endpoints: []string{address}, Timeout: patience})
+	expectText(t, err, address+": if the node uses TLS, set Config.CAFile")
+}
