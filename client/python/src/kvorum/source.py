@@ -11,7 +11,8 @@ import io
 import os
 import tarfile
 import tempfile
-from collections.abc import AsyncIterable, AsyncIterator, Iterable, Iterator
+import weakref
+from collections.abc import AsyncIterable, AsyncIterator, Hashable, Iterable, Iterator
 from pathlib import Path
 from typing import IO, Any, BinaryIO
 
@@ -26,11 +27,17 @@ _AT_ONCE_BYTES = 1024 * 1024
 _IN_MEMORY_BYTES = 4 * 1024 * 1024
 """A stream up to this size is spooled in memory."""
 
+_SPENT = weakref.WeakSet[Any]()
+"""The streams of failed puts. Another put would store only their rest, as if it were the whole value."""
+
 
 class Source:
     """Reads without blocking the event loop: files and plain iterators are read in another thread."""
 
     def __init__(self, given: Given) -> None:
+        if isinstance(given, Hashable) and not isinstance(given, bytes | memoryview) and given in _SPENT:
+            raise ValueError("a failed put has read from this stream: open it again")
+        self._given = given
         self._ours = contextlib.ExitStack()
         self._stream: AsyncIterator[bytes] | None = None
         self._rest = memoryview(b"")
@@ -89,6 +96,16 @@ class Source:
             self._begin = before
             self._file.seek(0)
             self._file.truncate()
+
+    def rewind(self) -> None:
+        """After a failure: lets the caller repeat the put with the same file, or refuses a stream from now on."""
+        if self._stream is None:
+            with contextlib.suppress(OSError, ValueError):
+                self._file.seek(self._offset)
+        elif isinstance(self._given, Iterator | AsyncIterator) or hasattr(self._given, "read"):
+            # Some iterators allow no weak reference.
+            with contextlib.suppress(TypeError):
+                _SPENT.add(self._given)
 
     def close(self) -> None:
         """Closes what was opened here."""

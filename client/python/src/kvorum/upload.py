@@ -92,6 +92,9 @@ async def store(
         if (size := await source.size()) is not None and size > PARTS * PART_BYTES:
             raise TooLarge(Limit.VALUE, size, PARTS * PART_BYTES)
         done = await _Upload(core, put, source, deadline, resume and source.is_repeatable).run()
+    except BaseException:
+        source.rewind()
+        raise
     finally:
         source.close()
     if session is not None:
