@@ -48,6 +48,15 @@ def test_the_environment_wins_over_the_file_over_the_ports_of_kv_dev(
     assert endpoints()[0] == "127.0.0.1:7401"
 
 
+def test_a_config_file_without_usable_endpoints_does_not_lead_to_kv_dev(home: Path) -> None:
+    (home / "config.toml").symlink_to(home / "unmounted")
+    with pytest.raises(ValueError, match="cannot be read"):
+        endpoints()
+    (home / "unmounted").write_text("")
+    with pytest.raises(ValueError, match="lists no endpoints"):
+        endpoints()
+
+
 def test_the_file_is_taken_however_it_was_saved(home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     text = f'# größer\r\nendpoints = [" {ID}@h:7401/ "]\r\ntoken_file = "token"\r\n'
     for saved in (

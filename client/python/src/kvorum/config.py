@@ -8,6 +8,7 @@ only to nodes that it lists or whose certificate is verified.
 import contextlib
 import os
 import re
+import stat
 import tomllib
 from collections.abc import Iterator
 from dataclasses import dataclass, field
@@ -43,13 +44,15 @@ def find() -> Found:
     :raises ValueError: names the variable or file, and what is wrong with it. Never a secret.
     """
     path = _config_path()
-    config = _Config.read(path) if path and path.is_file() else _Config()
+    config = _Config.read(path) if path and _may_exist(path) else _Config()
     named = os.environ.get(ENDPOINTS, "")
     if bare(named):
         with _errors_name(ENDPOINTS):
             endpoints, origin = Endpoint.parse_all(named), ENDPOINTS
     elif config.endpoints:
         endpoints, origin = config.endpoints + config.remembered(), str(path)
+    elif config.path is not None:
+        raise ValueError(f"{path} lists no endpoints: add some, or set {ENDPOINTS}")
     else:
         endpoints, origin = [Endpoint("127.0.0.1", port) for port in _DEV_PORTS], _DEV_ORIGIN
     endpoints = [config.complete(endpoint) for endpoint in endpoints]
@@ -152,6 +155,14 @@ def _config_path() -> Path | None:
         if home.is_absolute():
             return home / below / "config.toml"
     return None
+
+
+def _may_exist(path: Path) -> bool:
+    """A config file that cannot be read is an error, because a local ``kv dev`` must not take the place of its cluster."""
+    try:
+        return stat.S_ISREG(path.stat().st_mode)
+    except OSError as error:
+        return isinstance(error, PermissionError) or path.is_symlink()
 
 
 def _read(path: Path) -> str:
