@@ -87,7 +87,9 @@ function readOptions({ client, r, w, strict, deadline_ms, session }: Request): k
 }
 
 function writeOptions(request: Request): kvorum.WriteOptions {
-  return { ...readOptions(request), operationId: ifGiven(request.operation, bytes), retry: request.retry };
+  // The client refuses a retry without an id, so the retry of a write that never arrived gets one here.
+  const operationId = ifGiven(request.operation, bytes) ?? (request.retry ? kvorum.createOperationId() : undefined);
+  return { ...readOptions(request), operationId, retry: request.retry };
 }
 
 function replaces({ context, sibling, if_revision }: Replacing): kvorum.ReplaceOptions {

@@ -1,6 +1,6 @@
 import assert from "node:assert/strict";
 import { execFileSync } from "node:child_process";
-import { cpSync, mkdtempDisposableSync, readFileSync, writeFileSync } from "node:fs";
+import { cpSync, mkdtempDisposableSync, readFileSync, rmSync, symlinkSync, writeFileSync } from "node:fs";
 import { tmpdir } from "node:os";
 import { join } from "node:path";
 import { after, test } from "node:test";
@@ -29,6 +29,12 @@ function home(files: Record<string, string | Buffer>): NodeJS.ProcessEnv {
 
 const CONFIG = `cluster = "prod"\nendpoints = ["${ID}@db1:7401"]\nca = "authority.pem"\ntoken_file = "token"\n`;
 
+/** As much of a list as the client reads: two empty sequences, and then one that has the entry of this serial number. */
+function revocationList(serial: number): string {
+  const der = Buffer.from([0x30, 13, 0x30, 11, 0x30, 0, 0x30, 0, 0x30, 5, 0x30, 3, 2, 1, serial]);
+  return `-----BEGIN X509 CRL-----\n${der.toString("base64")}\n-----END X509 CRL-----\n`;
+}
+
 async function summary(options: ConnectOptions, environment: NodeJS.ProcessEnv) {
   const { seeds, token, cluster } = await resolveSettings(options, environment);
   return { seeds: seeds.map((seed) => `${seed.node ?? ""}@${addressOf(seed)}`), token, cluster };
@@ -39,7 +45,20 @@ test("endpoints are parsed in every documented form", () => {
   assert.deepEqual(parseEndpoint(` "QUIC://${ID.toUpperCase()}@[fd00::1]:1/" `), { host: "fd00::1", port: 1, node: ID, transport: "tls" });
   assert.equal(parseEndpoint(`${ID}@db1:7401`).transport, "tls");
   assert.equal(parseEndpoint(`plain://${ID}@localhost:7401`).transport, "plain");
-  for (const text of ["db1", "db1:0", "db1:65536", ":7401", "::1:7401", "http://db1:7401", "n1@db1:7401", "db1/a:7401"]) {
+  assert.deepEqual(parseEndpoint("`/db1:7401/`"), parseEndpoint("db1:7401"));
+  for (const text of [
+    "１２７.0.0.1:1",
+    "[::1%lo]:1",
+    "[127.0.0.1]:1",
+    "db1",
+    "db1:0",
+    "db1:65536",
+    ":7401",
+    "::1:7401",
+    "http://db1:7401",
+    "n1@db1:7401",
+    "db1/a:7401",
+  ]) {
     assert.throws(() => parseEndpoint(text), { name: "ArgumentError" }, text);
   }
 });
@@ -95,7 +114,15 @@ test("errors name the setting, and show no secret", async () => {
   const cases: [ConnectOptions, NodeJS.ProcessEnv, RegExp][] = [
     [{ endpoints: TOKEN }, {}, /port from 1 to 65535/],
     [{ endpoints: `ada:${TOKEN}@db1:7401` }, {}, /node id/],
+    [{ endpoints: `${TOKEN}:7401` }, {}, /host is an access token/],
     [{ endpoints: [] }, {}, /no endpoint/],
+    [{ endpoints: ["db1:1", undefined as never] }, {}, /must be a string/],
+    [{}, home({ "config.toml": 'endpoints = [["db1:1"]]' }), /endpoints must be a list/],
+    [{ endpoints: "db1:1", tls: { ca, revoked: ca } as never }, {}, /tls has no option "revoked".*crl/],
+    [{ endpoints: "db1:1", tls: null as never }, {}, /plain object/],
+    [{ endpoints: "db1:1", tls: { ca: ca + ca.slice(0, 100) } }, {}, /tls.ca is cut off/],
+    [{ endpoints: "db1:1", tls: { ca, crl: revocationList(1) + revocationList(2).slice(0, -23) } }, {}, /tls.crl is cut off/],
+    [{ endpoints: "db1:1", tls: { ca, crl: revocationList(1).slice(0, -23) + revocationList(2) } }, {}, /tls.crl is cut off/],
     [{ endpoint: "db1:1" } as ConnectOptions, {}, /no option "endpoint"/],
     [{}, { KVORUM_ENDPOINTS: "db1:1", KVORUM_TOKEN: `${TOKEN}0` }, /KVORUM_TOKEN is not an access token/],
     [{}, home({ "config.toml": `token_file = ${TOKEN}` }), /config.toml is not valid TOML: see line 1/],
@@ -113,4 +140,39 @@ test("errors name the setting, and show no secret", async () => {
       return name === "ArgumentError" && !message.includes("2".repeat(8)) && !message.includes(key.slice(40, 60));
     });
   }
+});
+
+test("a mistake in the config file or the options never leads to the ports of kv dev", async () => {
+  for (const text of ["", 'ca = "authority.pem"']) {
+    await assert.rejects(summary({}, home({ "config.toml": text })), /endpoints must be a list/);
+  }
+  for (const options of [new URL("tls://db1:1"), new Set(["db1:1"]), Promise.resolve({ endpoints: "db1:1" })]) {
+    await assert.rejects(summary(options as never, {}), /plain object/);
+  }
+  const environment = home({});
+  const path = join(environment.XDG_CONFIG_HOME ?? "", "kvorum", "config.toml");
+  rmSync(path);
+  assert.equal((await summary({}, environment)).seeds[0], "@127.0.0.1:7401");
+  symlinkSync("missing.toml", path);
+  await assert.rejects(summary({}, environment), /cannot be read \(a link/);
+  assert.deepEqual((await summary({}, { ...environment, KVORUM_ENDPOINTS: "db1:1" })).seeds, ["@db1:1"]);
+  // A loop stands in for a directory without permission, which would not stop root.
+  symlinkSync("loop", join(scratch.path, "loop"));
+  await assert.rejects(summary({}, { HOME: join(scratch.path, "loop") }), /cannot be read \(ELOOP/);
+});
+
+test("the system resolves .. in a path of the config file, after symbolic links", async () => {
+  const real = home({ "config.toml": CONFIG.replace('"token"', '"../kvorum/token"'), token: TOKEN }).XDG_CONFIG_HOME ?? "";
+  symlinkSync(join(real, "kvorum"), join(scratch.path, "link"));
+  assert.equal((await summary({ configFile: join(scratch.path, "link", "config.toml") }, {})).token, TOKEN);
+});
+
+test("the config file's revocation list applies unless the options have their own", async () => {
+  const environment = home({ "config.toml": `${CONFIG}revoked = "list.pem"`, token: TOKEN, "list.pem": revocationList(7) });
+  const certificate = { serialNumber: "07", subjectaltname: `DNS:${ID}.node.kvorum.internal` } as never;
+  const verdict = async (crl?: string) => {
+    const { identity } = await resolveSettings({ tls: { ca: pem("authority.pem"), crl } }, environment);
+    return identity?.check(certificate, ID)?.message;
+  };
+  assert.deepEqual([await verdict(), await verdict(revocationList(8))], ["its certificate is revoked", undefined]);
 });

@@ -2,7 +2,7 @@
 
 import { BlockList, isIP, isIPv6 } from "node:net";
 import { ArgumentError } from "../errors.ts";
-import { bare, redacted } from "./text.ts";
+import { redacted } from "./text.ts";
 
 export interface Endpoint {
   host: string;
@@ -13,6 +13,9 @@ export interface Endpoint {
   transport: "plain" | "tls" | undefined;
 }
 
+/** What editors, shells and browsers leave around an endpoint. */
+const AROUND = /^[\s"'`/]+|[\s"'`/]+$/g;
+
 const LOOPBACK = new BlockList();
 LOOPBACK.addSubnet("127.0.0.0", 8);
 LOOPBACK.addAddress("::1", "ipv6");
@@ -22,15 +25,16 @@ export function isLoopback(host: string): boolean {
 }
 
 export function parseEndpoint(text: string): Endpoint {
-  const [, scheme, id, address = ""] = /^(?:([^:@]*):\/\/)?(?:(.*)@)?(.*?)\/?$/s.exec(bare(text).toLowerCase()) ?? [];
+  const [, scheme, id, address = ""] = /^(?:([^:@]*):\/\/)?(?:(.*)@)?(.*)$/s.exec(text.replace(AROUND, "").toLowerCase()) ?? [];
   const [, host = "", port = ""] = /^(.*):(\d{1,5})$/.exec(address) ?? [];
   // The text before the @ may be a password.
   const invalid = (rule: string) => new ArgumentError(`The endpoint "${redacted(address)}" is invalid: ${rule}.`);
   if (scheme !== undefined && !["plain", "tls", "quic"].includes(scheme)) throw invalid("the scheme must be tls://, plain:// or none");
   if (Number(port) < 1 || Number(port) > 65_535) throw invalid("it must end in a colon and a port from 1 to 65535");
   if (id !== undefined && !/^[0-9a-f]{32}$/.test(id)) throw invalid("the text before the @ must be a node id of 32 hex digits");
+  if (redacted(host) !== host) throw invalid("its host is an access token");
   const bracketed = /^\[(.*)\]$/.exec(host)?.[1];
-  if (bracketed === undefined ? !/^[\p{L}\p{N}._-]+$/u.test(host) : !isIPv6(bracketed)) {
+  if (bracketed === undefined ? !/^[\w.-]{1,253}$/.test(host) : !isIPv6(bracketed) || bracketed.includes("%")) {
     throw invalid("the host must be a name, an IPv4 address, or an IPv6 address in brackets");
   }
   const transport = scheme === "plain" ? "plain" : (scheme ?? id) === undefined ? undefined : "tls";
@@ -39,7 +43,7 @@ export function parseEndpoint(text: string): Endpoint {
 
 /** Parses endpoints that are separated by commas or blanks. */
 export function parseEndpoints(text: string): Endpoint[] {
-  const words = text.split(/[,\s"']+/).filter((word) => word !== "");
+  const words = text.split(/[,\s"'`]+/).filter((word) => word !== "");
   return words.map(parseEndpoint);
 }
 

@@ -1,8 +1,7 @@
 // The config file that `kv cluster init` writes for clients, and the members that `kv` remembers beside it.
 
-import { existsSync } from "node:fs";
-import { realpath } from "node:fs/promises";
-import { dirname, isAbsolute, join, resolve } from "node:path";
+import { lstat, realpath, stat } from "node:fs/promises";
+import { dirname, isAbsolute, sep } from "node:path";
 import { parse, TomlError } from "smol-toml";
 import { ArgumentError } from "../errors.ts";
 import { type Endpoint, isSameEndpoint, parseEndpoint } from "./endpoint.ts";
@@ -14,16 +13,36 @@ export interface ConfigFile {
   cluster: string | undefined;
   endpoints: Endpoint[];
   identity: Identity | undefined;
+  /** The revocation list, which also applies to certificates from the options. */
+  crl: Pem | undefined;
   tokenFile: string | undefined;
 }
 
 const SETTINGS = ["cluster", "endpoints", "ca", "certificate", "key", "revoked", "token_file"];
 
-/** The path of the user's config file, if there is one. Relative paths in these variables do not count. */
+/** The functions of `node:path` would remove `..` with the name before it, which is wrong if that is a symbolic link. */
+function pathIn(directory: string, ...names: string[]): string {
+  return [directory, ...names].join(sep);
+}
+
+/** The usual path of the user's config file. Relative paths in these variables do not count. */
 export function defaultConfigPath({ XDG_CONFIG_HOME = "", HOME = "" }: NodeJS.ProcessEnv): string | undefined {
-  const directory = [XDG_CONFIG_HOME, join(HOME, ".config")].find((each) => isAbsolute(each));
-  const path = directory && join(directory, "kvorum", "config.toml");
-  return path !== undefined && existsSync(path) ? path : undefined;
+  if (isAbsolute(XDG_CONFIG_HOME)) return pathIn(XDG_CONFIG_HOME, "kvorum", "config.toml");
+  return isAbsolute(HOME) ? pathIn(HOME, ".config", "kvorum", "config.toml") : undefined;
+}
+
+export async function isFile(path: string): Promise<boolean> {
+  return (await stat(path).catch(() => undefined))?.isFile() ?? false;
+}
+
+/** Fails if the config file may exist, but cannot be read. A local `kv dev` must not take the place of its cluster. */
+export async function checkIsAbsent(path: string): Promise<void> {
+  const code = await lstat(path).then(
+    (found) => (found.isSymbolicLink() ? "a link that leads to no file" : "not a file"),
+    (error: NodeJS.ErrnoException) => error.code,
+  );
+  if (code === "ENOENT" || code === "ENOTDIR") return;
+  throw new ArgumentError(`${path} cannot be read (${code}). Fix that, or name the cluster with endpoints or configFile.`);
 }
 
 async function readToml(path: string): Promise<Record<string, unknown>> {
@@ -37,9 +56,10 @@ async function readToml(path: string): Promise<Record<string, unknown>> {
 }
 
 function endpointsIn(list: unknown, path: string): Endpoint[] {
-  if (!Array.isArray(list)) throw new ArgumentError(`${path}: endpoints must be a list, such as ["HOST:PORT"].`);
+  if (!Array.isArray(list) || !list.every((each) => typeof each === "string"))
+    throw new ArgumentError(`${path}: endpoints must be a list, such as ["HOST:PORT"].`);
   try {
-    return list.map((each) => parseEndpoint(String(each)));
+    return list.map(parseEndpoint);
   } catch (error) {
     throw new ArgumentError(`${path}: ${(error as Error).message}`);
   }
@@ -57,8 +77,8 @@ export async function readConfigFile(path: string): Promise<ConfigFile> {
     throw new ArgumentError(`${path}: ${name} must be text in quotes.`);
   };
   const file = (name: string) => {
-    const relative = text(name);
-    return relative === undefined ? undefined : resolve(dirname(path), relative);
+    const named = text(name);
+    return named === undefined || isAbsolute(named) ? named : pathIn(dirname(path), named);
   };
   const pem = async (name: string): Promise<Pem | undefined> => {
     const origin = file(name);
@@ -70,8 +90,9 @@ export async function readConfigFile(path: string): Promise<ConfigFile> {
   return {
     path,
     cluster: text("cluster"),
-    endpoints: endpointsIn(table.endpoints ?? [], path),
+    endpoints: endpointsIn(table.endpoints, path),
     identity: ca && new Identity({ ca, cert, key, crl }),
+    crl,
     tokenFile: file("token_file"),
   };
 }

@@ -56,7 +56,7 @@ export class Identity {
 
 /** Parses each PEM block with this label. The parser's own error could quote a secret. */
 function parseBlocks<T>(pem: Pem, label: string, parse: (der: Buffer, label: string) => T): T[] {
-  const blocks = pemBlocks(pem.text, label);
+  const blocks = pemBlocks(pem.text, pem.origin, label);
   if (blocks.length === 0) throw new ArgumentError(`${pem.origin} must contain PEM text with BEGIN ${label}, not a path or other text.`);
   try {
     return blocks.map((block) => parse(block.der, block.label));

@@ -2,12 +2,12 @@
 //
 // Only the first source with endpoints is used. Mixing them would let a forgotten config file send a test's writes to production.
 
-import { checkTimeout } from "../arguments.ts";
+import { checkTimeout, toList } from "../arguments.ts";
 import { ArgumentError } from "../errors.ts";
 import { addressOf, type Endpoint, isLoopback, isSameEndpoint, parseEndpoints } from "./endpoint.ts";
-import { type ConfigFile, defaultConfigPath, readConfigFile, rememberedMembers } from "./file.ts";
+import { checkIsAbsent, type ConfigFile, defaultConfigPath, isFile, readConfigFile, rememberedMembers } from "./file.ts";
 import { Identity, type Pem } from "./identity.ts";
-import { bare, decodeText, readText } from "./text.ts";
+import { bare, decodeText, readText, redacted } from "./text.ts";
 
 /** PEM texts, as in `node:tls`. `kv cluster init` writes the files into the directory `client`. */
 export interface TlsOptions {
@@ -17,7 +17,7 @@ export interface TlsOptions {
   cert?: string | Uint8Array | undefined;
   /** Its private key, `client.key`. */
   key?: string | Uint8Array | undefined;
-  /** The authority's revocation list, `revoked.pem`. Nodes on it are refused. */
+  /** The authority's revocation list, `revoked.pem`. Nodes on it are refused. The default is the config file's list. */
   crl?: string | Uint8Array | undefined;
 }
 
@@ -50,6 +50,7 @@ export interface Settings {
 }
 
 const OPTIONS = ["endpoints", "configFile", "tls", "token", "cluster", "timeoutMs", "signal"];
+const TLS_OPTIONS = ["ca", "cert", "key", "crl"];
 const DEV_ORIGIN = "the ports of kv dev";
 const DEV_ENDPOINTS = Array.from({ length: 10 }, (_, index) => `127.0.0.1:${7401 + 10 * index}`).join();
 
@@ -59,7 +60,17 @@ function checkToken(text: unknown, origin: string): string {
   throw new ArgumentError(`${origin} is not an access token as kv auth create prints it: kvorum_, 16 hex digits, _, 64 hex digits.`);
 }
 
-function identityOf(tls: TlsOptions): Identity {
+/** A URL, a Set or a promise has no names of its own, so it would pass for empty options, which lead to another cluster. */
+function checkNames(given: unknown, owner: string, names: string[]): void {
+  if (Object.prototype.toString.call(given) !== "[object Object]") {
+    throw new ArgumentError(`The options of ${owner} must be a plain object, with some of ${names.join(", ")}.`);
+  }
+  const unknown = Object.keys(given as object).find((name) => !names.includes(name));
+  if (unknown !== undefined) throw new ArgumentError(`${owner} has no option "${redacted(unknown)}". Its options are ${names.join(", ")}.`);
+}
+
+function identityOf(tls: TlsOptions, file: ConfigFile | undefined): Identity {
+  checkNames(tls, "tls", TLS_OPTIONS);
   const pem = (name: keyof TlsOptions): Pem | undefined => {
     const [given, origin] = [tls[name], `tls.${name}`];
     if (given === undefined) return undefined;
@@ -67,13 +78,29 @@ function identityOf(tls: TlsOptions): Identity {
   };
   const ca = pem("ca");
   if (ca === undefined) throw new ArgumentError("tls.ca is missing. Pass the contents of the cluster's authority.pem.");
-  return new Identity({ ca, cert: pem("cert"), key: pem("key"), crl: pem("crl") });
+  return new Identity({ ca, cert: pem("cert"), key: pem("key"), crl: pem("crl") ?? file?.crl });
 }
 
-async function findSeeds(options: ConnectOptions, variable: string, file: ConfigFile | undefined) {
-  if (options.endpoints !== undefined) return { seeds: parseEndpoints([options.endpoints].flat().join()), origin: "the options" };
+function endpointsOf(given: string | readonly string[]): Endpoint[] {
+  const texts = typeof given === "string" ? [given] : toList(given, "endpoints");
+  if (texts.every((text) => typeof text === "string")) return parseEndpoints(texts.join());
+  throw new ArgumentError("Each endpoint must be a string, such as HOST:PORT.");
+}
+
+async function findFile({ configFile }: ConnectOptions, variables: NodeJS.ProcessEnv): Promise<ConfigFile | undefined> {
+  if (typeof configFile === "string") return await readConfigFile(configFile);
+  if (configFile !== undefined) throw new ArgumentError("configFile must be a path, as a string.");
+  const path = defaultConfigPath(variables);
+  return path !== undefined && (await isFile(path)) ? await readConfigFile(path) : undefined;
+}
+
+async function findSeeds(options: ConnectOptions, variables: NodeJS.ProcessEnv, file: ConfigFile | undefined) {
+  if (options.endpoints !== undefined) return { seeds: endpointsOf(options.endpoints), origin: "the options" };
+  const variable = bare(variables.KVORUM_ENDPOINTS ?? "");
   if (variable !== "") return { seeds: parseEndpoints(variable), origin: "KVORUM_ENDPOINTS" };
   if (file?.endpoints.length) return { seeds: [...file.endpoints, ...(await rememberedMembers(file))], origin: file.path };
+  const path = defaultConfigPath(variables);
+  if (file === undefined && path !== undefined) await checkIsAbsent(path);
   return { seeds: parseEndpoints(DEV_ENDPOINTS), origin: DEV_ORIGIN };
 }
 
@@ -91,13 +118,11 @@ function isTrusted(seed: Endpoint, file: ConfigFile): boolean {
 
 /** @internal */
 export async function resolveSettings(options: ConnectOptions, environment: NodeJS.ProcessEnv): Promise<Settings> {
-  const unknown = Object.keys(options).find((name) => !OPTIONS.includes(name));
-  if (unknown !== undefined) throw new ArgumentError(`connect() has no option "${unknown}". Its options are ${OPTIONS.join(", ")}.`);
+  checkNames(options, "connect()", OPTIONS);
   // A program that names its endpoints does not depend on the environment.
   const variables = options.endpoints === undefined ? environment : {};
-  const path = options.configFile ?? defaultConfigPath(variables);
-  const file = path === undefined ? undefined : await readConfigFile(path);
-  const found = await findSeeds(options, bare(variables.KVORUM_ENDPOINTS ?? ""), file);
+  const file = await findFile(options, variables);
+  const found = await findSeeds(options, variables, file);
   const seeds = found.seeds.map((seed) => completed(seed, file));
   if (seeds.length === 0) throw new ArgumentError(`There is no endpoint in ${found.origin}. Name a node as HOST:PORT.`);
   const trusted = file && (options.configFile !== undefined || seeds.every((seed) => isTrusted(seed, file))) ? file : undefined;
@@ -113,7 +138,7 @@ export async function resolveSettings(options: ConnectOptions, environment: Node
   return {
     seeds,
     origin: found.origin,
-    identity: options.tls ? identityOf(options.tls) : file?.identity,
+    identity: options.tls === undefined ? file?.identity : identityOf(options.tls, file),
     token,
     cluster: options.cluster ?? trusted?.cluster,
     timeoutMs: checkTimeout(options.timeoutMs ?? 10_000),

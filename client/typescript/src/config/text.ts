@@ -43,9 +43,13 @@ export function redacted(text: string): string {
 }
 
 /** The contents of the PEM blocks whose label ends in `label`. They may be indented, quoted, or on one line. */
-export function pemBlocks(text: string, label: string): { label: string; der: Buffer }[] {
-  const blocks = text.matchAll(/-----BEGIN ([A-Z0-9 ]+)-----(.*?)-----END \1-----/gs);
-  return [...blocks]
+export function pemBlocks(text: string, origin: string, label: string): { label: string; der: Buffer }[] {
+  const blocks = [...text.matchAll(/-----BEGIN ([A-Z0-9 ]+)-----(.*?)-----END \1-----/gs)];
+  // A block that is skipped may be the list that revokes a node.
+  if ((text.match(/-----(?:BEGIN|END)/g)?.length ?? 0) !== 2 * blocks.length) {
+    throw new ArgumentError(`A PEM block in ${origin} is cut off. Copy it again from the cluster's files.`);
+  }
+  return blocks
     .map(([, name = "", body = ""]) => ({ label: name, der: Buffer.from(body.replace(/\\[rn]|[^A-Za-z0-9+/]/g, ""), "base64") }))
     .filter((block) => block.label.endsWith(label));
 }
