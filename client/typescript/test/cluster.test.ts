@@ -7,6 +7,7 @@ import { mkdtempDisposableSync, readFileSync, symlinkSync, writeFileSync } from 
 import { tmpdir } from "node:os";
 import { join } from "node:path";
 import { after, test } from "node:test";
+import { rootCertificates } from "node:tls";
 import { promisify } from "node:util";
 import { connect } from "../src/index.ts";
 import { startCluster } from "./dev-cluster.ts";
@@ -102,4 +103,9 @@ test("a watch ends quietly when it is closed, and otherwise with the reason", as
   stop.abort();
   await client.close();
   await ends;
+});
+
+test("a client with certificates reaches kv dev, which has no TLS", async () => {
+  await using client = await connect({ endpoints: cluster.endpoints, tls: { ca: rootCertificates[0] ?? "" } });
+  assert.deepEqual((await client.bucket().get("missing")).values, []);
 });

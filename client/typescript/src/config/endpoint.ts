@@ -9,7 +9,7 @@ export interface Endpoint {
   port: number;
   /** The id of the only node that may answer. */
   node: string | undefined;
-  /** Undefined means TLS, but plaintext first on loopback. */
+  /** Undefined means TLS, or plaintext if a loopback port has no TLS or the client has no certificates. */
   transport: "plain" | "tls" | undefined;
 }
 

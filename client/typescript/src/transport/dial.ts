@@ -1,7 +1,7 @@
-// Opens a connection: plaintext on loopback, TLS everywhere else. The greeting, which holds the token, is sent after all checks.
+// Opens a connection: TLS, or plaintext on loopback. The greeting, which holds the token, is sent after all checks.
 
 import { once } from "node:events";
-import { connect as connectTcp, type OnReadOpts, type Socket } from "node:net";
+import { connect as connectTcp, isIP, type OnReadOpts, type Socket } from "node:net";
 import { connect as connectTls, type ConnectionOptions, TLSSocket } from "node:tls";
 import { addressOf, type Endpoint, isLoopback } from "../config/endpoint.ts";
 import { certifiedNode, type Identity, serverName } from "../config/identity.ts";
@@ -9,8 +9,16 @@ import { ConnectionError, RequestError } from "../errors.ts";
 import { errorOf } from "../failures.ts";
 import { Connection } from "./connection.ts";
 
-/** How long opening a connection may take, including the greeting. */
+/** How long opening a connection may take, including the greeting, once the address is known. */
 export const CONNECT_MS = 2000;
+
+/** A resolver waits five seconds for each name server that is down. */
+const LOOKUP_MS = 12_000;
+
+/** How a handshake fails if the port closes the connection, or answers in another protocol. */
+const NO_TLS_CODES = /^(?:ECONNRESET|EPIPE|ERR_SSL_(?:WRONG_VERSION_NUMBER|PACKET_LENGTH_TOO_LONG|UNEXPECTED_EOF_WHILE_READING))$/;
+
+class NoTlsError extends Error {}
 
 const CANCELLED = "connecting was cancelled";
 
@@ -24,23 +32,37 @@ export async function dial(endpoint: Endpoint, { identity, token }: Credentials,
   const isLocal = isLoopback(endpoint.host);
   try {
     if (endpoint.transport === "plain" && !isLocal) throw new Error("plaintext is allowed only on loopback");
-    if (endpoint.transport !== "tls" && isLocal) {
+    const mayBePlain = endpoint.transport !== "tls" && isLocal;
+    // TLS comes first even on loopback, so that a node with TLS behind a tunnel never gets the token in plaintext.
+    if (identity !== undefined && endpoint.transport !== "plain") {
       try {
-        return await open((onread) => connectTcp({ host: endpoint.host, port: endpoint.port, onread }), endpoint, token, signal);
+        return await open((onread) => secureSocket(endpoint, identity, onread), endpoint, token, signal);
       } catch (error) {
-        // A port that wants TLS ends a plaintext connection.
-        if (identity === undefined || endpoint.transport === "plain" || error instanceof RequestError) throw error;
+        if (!mayBePlain || !(error instanceof NoTlsError)) throw error;
       }
     }
-    if (identity === undefined) throw new Error("TLS needs the cluster's authority.pem: pass the option tls or configFile");
-    return await open((onread) => secureSocket(endpoint, identity, onread), endpoint, token, signal);
+    if (!mayBePlain) throw new Error("TLS needs the cluster's authority.pem: pass the option tls or configFile");
+    return await open((onread) => connectTcp({ host: endpoint.host, port: endpoint.port, onread }), endpoint, token, signal);
   } catch (error) {
-    const { message, code = "" } = error as NodeJS.ErrnoException;
-    const isRevoked = code.endsWith("ALERT_CERTIFICATE_REVOKED");
+    const isRevoked = (error as NodeJS.ErrnoException).code?.endsWith("ALERT_CERTIFICATE_REVOKED");
     const refusal = error instanceof RequestError ? error : isRevoked ? errorOf({ kind: "Unauthenticated", reason: "Revoked" }) : undefined;
-    // OpenSSL's messages are long, and its codes say the same.
-    const reason = refusal?.message ?? (code.startsWith("ERR_SSL") || message === "" ? code : message);
-    throw new ConnectionError(`${addressOf(endpoint)}: ${reason}`, refusal);
+    throw new ConnectionError(`${addressOf(endpoint)}: ${refusal?.message ?? reasonOf(error as Error)}`, refusal);
+  }
+}
+
+function reasonOf({ message, code = "" }: NodeJS.ErrnoException): string {
+  // Node.js advises the system's certificate authorities, which this client never uses.
+  if (message.includes("--use-system-ca")) return `its certificate is not signed by the client's certificate authority (${code})`;
+  // OpenSSL's messages are long, and its codes say the same.
+  return code.startsWith("ERR_SSL") || message === "" ? code : message;
+}
+
+async function handshake(socket: TLSSocket): Promise<void> {
+  try {
+    await once(socket, "secureConnect");
+  } catch (error) {
+    const { code = "" } = error as NodeJS.ErrnoException;
+    throw NO_TLS_CODES.test(code) ? new NoTlsError(`the port does not answer in TLS (${code})`) : error;
   }
 }
 
@@ -70,11 +92,17 @@ async function open(
   const connection = new Connection(createSocket);
   const { socket } = connection;
   const abort = () => socket.destroy(new Error(CANCELLED));
-  const timer = setTimeout(() => socket.destroy(new Error(`no answer within ${CONNECT_MS} ms`)), CONNECT_MS);
+  const limit = (ms: number, missing: string) => setTimeout(() => socket.destroy(new Error(`no ${missing} within ${ms} ms`)), ms);
+  let timer = isIP(endpoint.host) === 0 ? limit(LOOKUP_MS, "address for the name") : limit(CONNECT_MS, "answer");
+  const onLookup = () => {
+    clearTimeout(timer);
+    timer = limit(CONNECT_MS, "answer");
+  };
+  socket.once("lookup", onLookup);
   signal.addEventListener("abort", abort);
   try {
     const isSecure = socket instanceof TLSSocket;
-    await once(socket, isSecure ? "secureConnect" : "connect");
+    await (isSecure ? handshake(socket) : once(socket, "connect"));
     if (!isSecure && !isLoopback(socket.remoteAddress ?? "")) throw new Error("plaintext is allowed only on loopback");
     socket.setNoDelay();
     const expected = (isSecure ? certifiedNode(socket.getPeerCertificate()) : undefined) ?? endpoint.node;
@@ -86,6 +114,7 @@ async function open(
     throw error;
   } finally {
     clearTimeout(timer);
+    socket.off("lookup", onLookup);
     signal.removeEventListener("abort", abort);
   }
 }
