@@ -145,11 +145,21 @@ export class Lease implements AsyncDisposable {
     return !this.signal.aborted;
   }
 
-  /** Stops renewing, and deletes the key if it is still this lease's. If that fails, the key expires. */
+  /**
+   * Stops renewing, and deletes the key if it is still this lease's. If that fails, the key expires.
+   *
+   * An aborted signal only shortens the time limit to a second per request, because aborted work must free its lease too.
+   */
   async release(options: CallOptions = {}): Promise<void> {
     checkOptions(options, optionNames(CALL));
     this.#stop(undefined);
-    const released = await this.#claim.release(this.#claim.sender(options));
+    const claim = this.#claim;
+    let released = await claim.release(claim.sender(options));
+    if (released instanceof errors.AbortError) {
+      const { notApplied } = released;
+      released = await claim.release(claim.sender({ timeoutMs: Math.min(options.timeoutMs ?? CLEANUP_MS, CLEANUP_MS) }));
+      if (released instanceof errors.KvorumError) released.notApplied &&= notApplied;
+    }
     if (released instanceof errors.KvorumError) throw advised(released, "Call release() again, or let the key expire.");
   }
 

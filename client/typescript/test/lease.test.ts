@@ -67,3 +67,14 @@ test("closing the client loses its leases, and ends its waits", async () => {
   await waiting;
   assert.match((lease.signal.reason as Error).message, /the client was closed/);
 });
+
+test("a release deletes the key even if its signal is aborted, as the lease's own always is by then", async () => {
+  const register = new Register();
+  await using node = await FakeNode.start(register.serve);
+  await using client = await connect(node.endpoint);
+  for (const signal of [AbortSignal.abort(), undefined]) {
+    const lease = await client.bucket("locks").acquireLease("k");
+    await lease.release({ signal: signal ?? lease.signal });
+    assert.equal(register.holder, undefined);
+  }
+});
