@@ -33,9 +33,15 @@ export function toKey(given: Bytes): Buffer {
   throw new ArgumentError(`A key must have 1 to ${KEY_BYTES} bytes, not ${key.length}.`);
 }
 
+/** For a key that is used after its call has returned, when the caller may change its own bytes. */
+export function toKeptKey(given: Bytes): Buffer {
+  return Buffer.from(toKey(given));
+}
+
+/** A copy, because listings and watches outlast their calls. */
 export function toPrefix(given: Bytes | undefined, name: string): Buffer {
   const prefix = toBuffer(given ?? "", name);
-  if (prefix.length <= KEY_BYTES) return prefix;
+  if (prefix.length <= KEY_BYTES) return Buffer.from(prefix);
   throw new ArgumentError(`${name} must have at most ${KEY_BYTES} bytes, not ${prefix.length}.`);
 }
 

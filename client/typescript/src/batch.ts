@@ -9,6 +9,7 @@ import { errorOf, failureOf, inDoubt, tooLarge } from "./failures.ts";
 import type { Bytes, PutItem, QuorumOptions, WriteOptions } from "./options.ts";
 import { type Outcome, toWriteResult, type WriteResult } from "./results.ts";
 import { orError } from "./waiting.ts";
+import { FRAME_BYTES } from "./wire/frames.ts";
 import type * as wire from "./wire/messages.ts";
 import { itemId, retimed } from "./wire/operation-id.ts";
 
@@ -87,6 +88,9 @@ export function toBatch(items: Iterable<PutItem>, given: WriteOptions): Batch {
   const listed = limited(items);
   const operationId = check.toOptions({ ...given, retry: undefined }).operation;
   const entries = listed.map((item, index) => toEntry(item, itemId(operationId, index)));
+  // Encoding would find this too, but only after it has allocated twice the size.
+  const size = entries.reduce((sum, { item }) => sum + item.key.length + item.value.length, 0);
+  if (size > FRAME_BYTES) throw tooLarge("Batch", size, FRAME_BYTES);
   const lacksId = given.operationId === undefined && listed.some((item) => item.operationId === undefined);
   if (check.checkFlag(given.retry, "retry") && lacksId) {
     throw new ArgumentError("retry needs the operationId of the earlier batch, or that of each item.");

@@ -200,7 +200,7 @@ export class Bucket {
       partial: check.checkFlag(given.partial, "partial"),
       quorum: check.checkFlag(given.quorum, "quorum"),
     };
-    let after = given.after === undefined ? null : check.toKey(given.after);
+    let after = given.after === undefined ? null : check.toKeptKey(given.after);
     do {
       const page = await this.#cluster.call({ kind: "List", body: { ...fields, after, options: check.toOptions() } }, "List", given);
       after = page.next;
@@ -266,7 +266,7 @@ export class Bucket {
    */
   download(key: Bytes, given: options.DownloadOptions = {}): Readable {
     check.checkOptions(given, NAMES.download);
-    const location = this.#locate(check.toKey(key));
+    const location = this.#locate(check.toKeptKey(key));
     const { version, start = 0, end = Number.MAX_SAFE_INTEGER, ...read } = given;
     check.checkInteger(start, "start", 0, Number.MAX_SAFE_INTEGER);
     check.checkInteger(end, "end", 0, Number.MAX_SAFE_INTEGER);
@@ -291,7 +291,7 @@ export class Bucket {
   /** Waits for the lease with this key, and renews it in the background. The bucket must have the rule consensus, and no versioning. */
   async acquireLease(key: Bytes, given: options.LeaseOptions = {}): Promise<Lease> {
     check.checkOptions(given, NAMES.lease);
-    return await Lease.acquire(this.#cluster, this.name, check.toKey(key), given);
+    return await Lease.acquire(this.#cluster, this.name, check.toKeptKey(key), given);
   }
 
   #locate(key: Buffer): Location {

@@ -100,7 +100,7 @@ export interface DownloadOptions extends QuorumOptions {
 export interface WatchOptions {
   /** Watches only the keys that begin with this. */
   prefix?: Bytes | undefined;
-  /** Skips the keys that are unchanged since a watch's `state()` returned this, however long ago. */
+  /** Skips the keys that are unchanged since a watch's `state()` returned this, however long ago. It must be from the same bucket. */
   state?: Uint8Array | undefined;
   /** Ends the watch with an `AbortError`. */
   signal?: AbortSignal | undefined;

@@ -7,6 +7,7 @@ import { inspect } from "node:util";
 import { dial } from "../src/transport/dial.ts";
 import { parseEndpoint } from "../src/config/endpoint.ts";
 import { connect, createOperationId, Session } from "../src/index.ts";
+import { encodeBody } from "../src/wire/frames.ts";
 import { failed, FakeNode, getDone, putDone, type Received, TAGS } from "./fake-node.ts";
 
 const optionsOf = (put: Received | undefined) => put?.fields[4] as [Buffer, ...unknown[]];
@@ -214,4 +215,25 @@ test("a printed client shows no token", async () => {
   await using client = await connect({ endpoints: node.endpoint, token: `kvorum_${"1".repeat(16)}_${"2".repeat(64)}` });
   const printed = [client, client.bucket(), client.bucket().watch(), client.bucket().download("k")];
   assert.doesNotMatch(inspect(printed, { depth: Infinity, showHidden: true }), /2{16}/);
+});
+
+test("a batch that is too large is refused before it takes memory", async () => {
+  await using node = await FakeNode.start(() => {});
+  await using client = await connect(node.endpoint);
+  const item = { key: "k", value: Buffer.alloc(2 ** 20) };
+  await assert.rejects(client.bucket().putMany(Array.from({ length: 64 }, () => item)), { name: "TooLargeError", notApplied: true });
+  assert.ok(encodeBody(1, [2]).buffer.byteLength < 64 * 2 ** 20);
+});
+
+test("a download and a listing keep their own copy of the caller's bytes", async () => {
+  const page = (next: Buffer | null) => [13, [], next, []];
+  const answers = [getDone([[7, 1], Buffer.from("v")]), page(Buffer.from("k1")), page(null)];
+  await using node = await FakeNode.start(({ answer }) => answer(answers.shift() ?? []));
+  await using client = await connect(node.endpoint);
+  const [key, prefix] = [Buffer.from("k"), Buffer.from("k")];
+  const download = client.bucket().download(key);
+  key.fill("x");
+  await download.toArray();
+  for await (const _ of client.bucket().pages({ prefix })) prefix.fill("x");
+  assert.equal(node.received.map(({ fields }) => String(fields[1])).join(), "k,k,k");
 });

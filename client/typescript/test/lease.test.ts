@@ -78,3 +78,13 @@ test("a release deletes the key even if its signal is aborted, as the lease's ow
     assert.equal(register.holder, undefined);
   }
 });
+
+test("a lease keeps its own copy of the key", async () => {
+  await using node = await FakeNode.start(new Register().serve);
+  await using client = await connect(node.endpoint);
+  const key = Buffer.from("k");
+  const lease = await client.bucket("locks").acquireLease(key);
+  key.fill("x");
+  await lease.release();
+  assert.deepEqual(new Set(node.received.map(({ fields }) => String(fields[1]))), new Set(["k"]));
+});

@@ -153,3 +153,11 @@ test("operation ids differ, hold the time, and keep their random bytes when they
   const later = retimed(id, 1_900_000_000_000_000n, 1);
   assert.deepEqual([later.subarray(0, 9), timeOf(later)], [id.subarray(0, 9), 1_900_000_000_002_000n]);
 });
+
+test("a text of any length keeps a leading U+FEFF, and is refused if it is cut short", () => {
+  for (const text of ["\ufeff", `\ufeff${"é".repeat(300)}`]) {
+    const body = Buffer.from(encodeBody(1, [2, text]));
+    assert.deepEqual(decodeBody(body).choice, [2, text]);
+    assert.throws(() => decodeBody(body.subarray(0, -1)), MalformedError);
+  }
+});

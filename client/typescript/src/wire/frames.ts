@@ -18,6 +18,22 @@ const encoder = new Encoder({ useBigInt64: true, extensionCodec });
 // Maps occur only in the fields of later versions, which are skipped whatever their keys are.
 const decoder = new Decoder({ useBigInt64: true, maxDepth: 32, maxArrayLength: 65_536, mapKeyConverter: () => 0, extensionCodec });
 
+/** The private members of the decoder, which is why package.json names its exact version. */
+interface DecoderState {
+  bytes: Buffer;
+  pos: number;
+}
+
+// The library drops a leading U+FEFF from a text of over 200 bytes, and its option for raw strings would mistake texts for bytes.
+Object.assign(decoder, {
+  decodeUtf8String(this: DecoderState, length: number, headerBytes: number): string {
+    const start = this.pos + headerBytes;
+    this.pos = start + length;
+    if (this.pos > this.bytes.length) throw new RangeError("a text is cut short");
+    return this.bytes.toString("utf8", start, this.pos);
+  },
+});
+
 /** Encodes a choice as the body of a frame. The bytes are valid until the next call. */
 export function encodeBody(requestId: number, choice: unknown[]): Uint8Array {
   return encoder.encodeSharedRef(choice.toSpliced(1, 0, requestId));
