@@ -104,6 +104,7 @@ export class Lease implements AsyncDisposable {
   readonly #end = new AbortController();
   readonly #onClose = () => this.#lose("the client was closed");
   #timer: NodeJS.Timeout | undefined;
+  #isOver = false;
   #isRenewing = false;
   #renewalError: errors.KvorumError | undefined;
 
@@ -129,6 +130,8 @@ export class Lease implements AsyncDisposable {
   private constructor(claim: Claim) {
     this.#claim = claim;
     this.token = claim.revision;
+    // No timer runs while the event loop is blocked, so a signal that the caller has saved must read the clock too.
+    Object.defineProperty(this.#end.signal, "aborted", { get: () => !this.isHeld });
     claim.cluster.closed.addEventListener("abort", this.#onClose);
     if (claim.cluster.isClosed) this.#onClose();
     else this.#tick();
@@ -142,7 +145,8 @@ export class Lease implements AsyncDisposable {
 
   /** Whether the lease is still held. This reads the clock, so it is right even after the event loop was blocked. */
   get isHeld(): boolean {
-    return !this.signal.aborted;
+    this.#checkTime();
+    return !this.#isOver;
   }
 
   /**
@@ -169,6 +173,7 @@ export class Lease implements AsyncDisposable {
   }
 
   #stop(reason: Error | undefined): void {
+    this.#isOver = true;
     clearTimeout(this.#timer);
     this.#claim.cluster.closed.removeEventListener("abort", this.#onClose);
     this.#end.abort(reason);
@@ -179,7 +184,7 @@ export class Lease implements AsyncDisposable {
   }
 
   #checkTime(): void {
-    if (!this.#end.signal.aborted && this.#claim.msUntil(LOST_AT) <= 0) this.#lose("it could not be renewed in time");
+    if (!this.#isOver && this.#claim.msUntil(LOST_AT) <= 0) this.#lose("it could not be renewed in time");
   }
 
   #tick(): void {

@@ -88,3 +88,13 @@ test("a lease keeps its own copy of the key", async () => {
   await lease.release();
   assert.deepEqual(new Set(node.received.map(({ fields }) => String(fields[1]))), new Set(["k"]));
 });
+
+test("a saved signal stops a write after the lease's time, even if no timer has run", async (t) => {
+  await using node = await FakeNode.start(new Register().serve);
+  await using client = await connect(node.endpoint);
+  const { signal } = await client.bucket("locks").acquireLease("k", { ttlMs: 1_000_000 });
+  const combined = AbortSignal.any([signal]);
+  t.mock.method(Date, "now", () => new Date().getTime() + 700_001);
+  await assert.rejects(client.bucket().put("k", "v", { signal }), { name: "AbortError", notApplied: true });
+  assert.equal((combined.reason as Error).name, "LeaseLostError");
+});
