@@ -23,6 +23,9 @@ type Bucket struct {
 // Name returns the bucket's name.
 func (b *Bucket) Name() string { return b.name }
 
+// String returns the bucket's name.
+func (b *Bucket) String() string { return b.name }
+
 // Put stores a value. By default it replaces the values that the key's coordinator holds: see [Replacing] and [IfRevision].
 // A value over 1 MiB takes several requests, as in [Bucket.Upload].
 func (b *Bucket) Put(ctx context.Context, key string, value []byte, options ...Option) (WriteResult, error) {

@@ -5,11 +5,13 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"log/slog"
 	"strings"
 	"time"
 
 	"kvorum.internal/kvorum.git/client/go/internal/cluster"
 	"kvorum.internal/kvorum.git/client/go/internal/discovery"
+	"kvorum.internal/kvorum.git/client/go/internal/textfile"
 	"kvorum.internal/kvorum.git/client/go/internal/transport"
 	"kvorum.internal/kvorum.git/client/go/internal/wire"
 )
@@ -40,6 +42,30 @@ type Config struct {
 	Cluster string
 	// Timeout limits each request, including its retries. The default is 10 seconds, and the maximum a minute.
 	Timeout time.Duration
+}
+
+// Format implements [fmt.Formatter], and hides the token.
+func (c Config) Format(state fmt.State, verb rune) {
+	fmt.Fprintf(state, fmt.FormatString(state, verb), c.shown())
+}
+
+// LogValue implements [slog.LogValuer], and hides the token.
+func (c Config) LogValue() slog.Value { return slog.AnyValue(c.shown()) }
+
+// A shownConfig has no secrets, and none of the methods of a Config.
+type shownConfig Config
+
+func (c Config) shown() shownConfig {
+	const hidden = "(hidden)"
+	if c.Token != "" {
+		c.Token = hidden
+	}
+	for _, path := range []*string{&c.File, &c.CAFile, &c.CertificateFile, &c.KeyFile, &c.RevokedFile} {
+		if textfile.LooksSecret(*path) {
+			*path = hidden
+		}
+	}
+	return shownConfig(c)
 }
 
 // A Client is a handle to a cluster. It is safe for concurrent use, and one is enough for a program.
@@ -83,7 +109,7 @@ func (c Config) resolve() (resolved cluster.Config, origin string, err error) {
 	if err != nil {
 		return resolved, "", err
 	}
-	resolved.Seeds, resolved.Name, resolved.Dialer.Token = found.Endpoints, found.Cluster, found.Token
+	resolved.Seeds, resolved.Name, resolved.Dialer.Token = found.Endpoints, found.Cluster, new(found.Token)
 	resolved.Dialer.Identity, err = found.Identity.Load()
 	return resolved, found.Origin, err
 }

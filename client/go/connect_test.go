@@ -1,7 +1,9 @@
 package kvorum
 
 import (
+	"fmt"
 	"io"
+	"log/slog"
 	"net"
 	"os"
 	"os/exec"
@@ -58,4 +60,28 @@ func TestAnHTTPPortGetsAHintFirst(t *testing.T) {
 	address := listener.Addr().String()
 	_, err := Connect(t.Context(), Config{Endpoints: []string{address}, Timeout: patience})
 	expectText(t, err, address+": if the node uses TLS, set Config.CAFile")
+}
+
+func TestPrintingShowsNoSecret(t *testing.T) {
+	t.Parallel()
+	const key = "-----BEGIN PRIVATE KEY-----\n5ec2\n-----END PRIVATE KEY-----"
+	config := Config{Endpoints: []string{"db1:7401"}, Token: unknownToken, KeyFile: key}
+	resolved, _, err := Config{Endpoints: devEndpoints, Token: unknownToken}.resolve()
+	check(err)
+	var printed strings.Builder
+	for _, verb := range []string{"%v", "%+v", "%#v", "%s", "%d"} {
+		// A client holds the resolved settings behind a pointer, which fmt follows after a wrong verb.
+		for _, value := range []any{config, &config, struct{ settings any }{&resolved}} {
+			fmt.Fprintf(&printed, verb+"\n", value)
+		}
+	}
+	slog.New(slog.NewJSONHandler(&printed, nil)).Info("connecting", "config", config)
+	for _, mistaken := range []Config{{File: unknownToken}, {Endpoints: devEndpoints, CAFile: key}} {
+		_, err := Connect(t.Context(), mistaken)
+		expectText(t, err, "the name of its file")
+		fmt.Fprintln(&printed, err)
+	}
+	if text := printed.String(); strings.Contains(text, "5ec25ec2") || strings.Contains(text, "PRIVATE") || !strings.Contains(text, "db1") {
+		t.Error(text)
+	}
 }

@@ -6,9 +6,12 @@ package textfile
 import (
 	"bytes"
 	"encoding/binary"
+	"errors"
 	"fmt"
 	"io"
+	"io/fs"
 	"os"
+	"regexp"
 	"strings"
 	"unicode"
 	"unicode/utf16"
@@ -21,10 +24,17 @@ const (
 	mostBytes = 16 << 20
 )
 
+var secretPattern = regexp.MustCompile(`(?i)PRIVATE KEY|-----BEGIN|[\r\n]|kvorum_[0-9a-f]{16}`)
+
+// LooksSecret reports whether a text that should be a name seems to hold PEM or an access token.
+func LooksSecret(text string) bool { return secretPattern.MatchString(text) }
+
 // Read returns the text of a file in UTF-8, or in UTF-16 with a byte order mark.
 func Read(path string) (string, error) {
 	file, err := os.Open(path)
-	if err != nil {
+	if failed, ok := errors.AsType[*fs.PathError](err); ok && LooksSecret(path) {
+		return "", fmt.Errorf("a key, a certificate or a token stands where the name of its file must be: %w", failed.Err)
+	} else if err != nil {
 		return "", err
 	}
 	defer file.Close()

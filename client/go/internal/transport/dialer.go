@@ -24,7 +24,8 @@ const (
 type Dialer struct {
 	// Identity is nil if the client can only use plaintext.
 	Identity *Identity
-	Token    string
+	// Token may be nil. It is a pointer, so that printing a client or a bucket cannot show it.
+	Token *string
 }
 
 // A RefusedError says that a node has refused the greeting or the client's certificate.
@@ -139,7 +140,9 @@ func (d Dialer) greet(stream net.Conn) (*wire.WelcomeGreeting, error) {
 		ProtocolMin: wire.ProtocolVersion,
 		ProtocolMax: wire.ProtocolVersion,
 		Features:    wire.Features,
-		Auth:        []byte(d.Token),
+	}
+	if d.Token != nil {
+		hello.Auth = []byte(*d.Token)
 	}
 	// If this write fails, the read may still find the alert that says why.
 	_, _ = stream.Write(wire.AppendGreeting(nil, hello))
