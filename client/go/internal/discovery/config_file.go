@@ -4,6 +4,8 @@ import (
 	"cmp"
 	"errors"
 	"fmt"
+	"io/fs"
+	"maps"
 	"os"
 	"path/filepath"
 	"slices"
@@ -22,15 +24,17 @@ type configFile struct {
 	identity  transport.IdentityFiles
 	tokenFile string
 	cluster   string
+	// unreadable is set if the usual file may exist, but cannot be reached.
+	unreadable error
 }
 
 // usualPath returns where kv keeps its settings. Relative paths in these variables do not count.
 func usualPath() string {
 	if folder := os.Getenv("XDG_CONFIG_HOME"); filepath.IsAbs(folder) {
-		return filepath.Join(folder, "kvorum", "config.toml")
+		return folder + filepath.FromSlash("/kvorum/config.toml")
 	}
 	if home, err := os.UserHomeDir(); err == nil && filepath.IsAbs(home) {
-		return filepath.Join(home, ".config", "kvorum", "config.toml")
+		return home + filepath.FromSlash("/.config/kvorum/config.toml")
 	}
 	return ""
 }
@@ -38,59 +42,109 @@ func usualPath() string {
 func readConfigFile(named string) (*configFile, error) {
 	file := &configFile{path: cmp.Or(named, usualPath())}
 	if found, err := os.Stat(file.path); named == "" && (err != nil || found.IsDir()) {
+		// Lstat finds a link whose target is missing.
+		if _, linkErr := os.Lstat(file.path); errors.Is(err, fs.ErrPermission) || err != nil && linkErr == nil {
+			return &configFile{unreadable: fmt.Errorf("%w: fix that, or set Config.Endpoints or %s", err, endpointsVariable)}, nil
+		}
 		return &configFile{}, nil
-	}
-	var raw struct {
-		Cluster     string   `toml:"cluster"`
-		Endpoints   []string `toml:"endpoints"`
-		CA          string   `toml:"ca"`
-		Certificate string   `toml:"certificate"`
-		Key         string   `toml:"key"`
-		Revoked     string   `toml:"revoked"`
-		TokenFile   string   `toml:"token_file"`
 	}
 	text, err := textfile.Read(file.path)
 	if err != nil {
 		return nil, err
 	}
-	if err := toml.NewDecoder(strings.NewReader(text)).DisallowUnknownFields().Decode(&raw); err != nil {
-		return nil, fmt.Errorf("%s: %s", file.path, describeTOMLError(err))
-	}
-	if file.endpoints, err = transport.ParseEndpoints(strings.Join(raw.Endpoints, ",")); err != nil {
+	if err := file.parse(text); err != nil {
 		return nil, fmt.Errorf("%s: %w", file.path, err)
-	}
-	file.cluster, file.tokenFile = raw.Cluster, file.resolve(raw.TokenFile)
-	file.identity = transport.IdentityFiles{
-		CA:          file.resolve(raw.CA),
-		Certificate: file.resolve(raw.Certificate),
-		Key:         file.resolve(raw.Key),
-		Revoked:     file.resolve(raw.Revoked),
-	}
-	if strings.HasPrefix(raw.TokenFile, "kvorum_") && len(raw.TokenFile) > 64 {
-		return nil, fmt.Errorf("%s: token_file must name a file that holds the token, not the token itself", file.path)
 	}
 	return file, nil
 }
 
-// describeTOMLError gives only the line, because the parser's message may quote a secret.
-func describeTOMLError(err error) string {
-	const settings = "the settings are endpoints (a list of texts), and the texts cluster, ca, certificate, key, revoked and token_file"
-	if unknown, ok := errors.AsType[*toml.StrictMissingError](err); ok {
-		line, _ := unknown.Errors[0].Position()
-		return fmt.Sprintf("line %d has an unknown setting: %s", line, settings)
+const knownSettings = "the settings are endpoints (a list of texts), and the texts cluster, ca, certificate, key, revoked and token_file"
+
+// parse decodes into a map, because the library would match the fields of a struct without regard to case.
+func (f *configFile) parse(text string) error {
+	var settings map[string]any
+	if err := toml.Unmarshal([]byte(text), &settings); err != nil {
+		// The parser's message may quote a secret.
+		if invalid, ok := errors.AsType[*toml.DecodeError](err); ok {
+			line, _ := invalid.Position()
+			return fmt.Errorf("line %d is not valid TOML: %s", line, knownSettings)
+		}
+		return errors.New("it is not valid TOML: " + knownSettings)
 	}
-	if invalid, ok := errors.AsType[*toml.DecodeError](err); ok {
-		line, _ := invalid.Position()
-		return fmt.Sprintf("line %d is not valid TOML, or has the wrong type: %s", line, settings)
+	for _, name := range slices.Sorted(maps.Keys(settings)) {
+		if name == "endpoints" {
+			continue
+		}
+		if err := f.setText(name, settings[name]); err != nil {
+			return err
+		}
 	}
-	return "it is not valid TOML: " + settings
+	return f.setEndpoints(settings["endpoints"])
 }
 
+func (f *configFile) setText(name string, value any) error {
+	field := map[string]*string{
+		"cluster":     &f.cluster,
+		"ca":          &f.identity.CA,
+		"certificate": &f.identity.Certificate,
+		"key":         &f.identity.Key,
+		"revoked":     &f.identity.Revoked,
+		"token_file":  &f.tokenFile,
+	}[name]
+	switch text, _ := value.(string); {
+	case field == nil && textfile.LooksSecret(name):
+		return errors.New("a secret stands in place of a setting's name: " + knownSettings)
+	case field == nil:
+		return fmt.Errorf("the setting %.40q is unknown: %s", name, knownSettings)
+	case text == "":
+		// An empty text would turn a check off in silence.
+		return fmt.Errorf("%s must be a text that is not empty", name)
+	case name == "cluster":
+		*field = text
+	case textfile.LooksSecret(text):
+		return fmt.Errorf("%s must name a file, and not be its content", name)
+	default:
+		*field = f.resolve(text)
+	}
+	return nil
+}
+
+func (f *configFile) setEndpoints(value any) error {
+	errNoList := errors.New(`it needs endpoints as a list of texts, as in endpoints = ["db1:7401"]`)
+	list, ok := value.([]any)
+	if !ok {
+		return errNoList
+	}
+	for _, element := range list {
+		text, ok := element.(string)
+		if !ok {
+			return errNoList
+		}
+		endpoint, err := transport.ParseEndpoint(text)
+		if err != nil {
+			return err
+		}
+		f.endpoints = append(f.endpoints, endpoint)
+	}
+	return nil
+}
+
+// resolve does not clean the path: after a symbolic link, only the system knows where ".." leads.
 func (f *configFile) resolve(path string) string {
-	if path == "" || filepath.IsAbs(path) {
+	if filepath.IsAbs(path) {
 		return path
 	}
-	return filepath.Join(filepath.Dir(f.path), path)
+	folder, _ := filepath.Split(f.path)
+	return folder + path
+}
+
+// completeIdentity adds the files that are not given. A certificate and its key count as one.
+func (f *configFile) completeIdentity(given transport.IdentityFiles) transport.IdentityFiles {
+	given.CA, given.Revoked = cmp.Or(given.CA, f.identity.CA), cmp.Or(given.Revoked, f.identity.Revoked)
+	if given.Certificate == "" && given.Key == "" {
+		given.Certificate, given.Key = f.identity.Certificate, f.identity.Key
+	}
+	return given
 }
 
 // withNodeIDs gives each bare endpoint the node id that the file lists for its address.

@@ -48,7 +48,7 @@ func Complete(given Settings, path string) (found Settings, err error) {
 		return found, err
 	}
 	found = given
-	found.Identity = cmp.Or(given.Identity, file.identity)
+	found.Identity = file.completeIdentity(given.Identity)
 	if len(found.Endpoints) == 0 {
 		if found.Endpoints, found.Origin, err = findEndpoints(file); err != nil {
 			return found, err
@@ -79,6 +79,13 @@ func findEndpoints(file *configFile) (endpoints []transport.Endpoint, origin str
 	}
 	if len(endpoints) > 0 {
 		return endpoints, endpointsVariable, nil
+	}
+	if textfile.Bare(os.Getenv(endpointsVariable)) != "" {
+		// This is what "$A,$B" gives if both are unset. It must not lead to another cluster.
+		return nil, "", errors.New(endpointsVariable + " has only separators: give HOST:PORT, or unset it")
+	}
+	if file.unreadable != nil {
+		return nil, "", file.unreadable
 	}
 	if len(file.endpoints) > 0 {
 		return slices.Concat(file.endpoints, file.rememberedMembers()), file.path, nil

@@ -98,12 +98,19 @@ func TestNoTokenGoesToAGuessedPort(t *testing.T) {
 
 func TestAWrongSettingIsExplainedWithoutItsSecret(t *testing.T) {
 	for text, advice := range map[string]string{
-		"token = '" + token + "'":      "line 1 has an unknown setting",
-		"\nca = " + token:              "line 2 is not valid TOML",
-		"endpoints = '" + token + "'":  "wrong type",
-		"token_file = '" + token + "'": "must name a file",
-		config:                         "not an access token",
-		"cluster = '\xff'":             "save it as UTF-8",
+		"token = '" + token + "'":        `setting "token" is unknown`,
+		token + " = 1":                   "a secret stands",
+		config + "Endpoints = []":        `setting "Endpoints" is unknown`,
+		config + "revoked = ''":          "revoked must be a text that is not empty",
+		config + "key = '" + token + "'": "key must name a file",
+		"":                               "needs endpoints",
+		"endpoints = [['db1:1']]":        "needs endpoints",
+		"endpoints = ['']":               "a host and a port",
+		"\nca = " + token:                "line 2 is not valid TOML",
+		"endpoints = '" + token + "'":    "a list of texts",
+		"token_file = '" + token + "'":   "must name a file",
+		config:                           "not an access token",
+		"cluster = '\xff'":               "save it as UTF-8",
 	} {
 		folder := setUp(t, "", "", map[string]string{"config.toml": text, "token": token + "0"})
 		_, err := Complete(Settings{}, "")
@@ -111,5 +118,37 @@ func TestAWrongSettingIsExplainedWithoutItsSecret(t *testing.T) {
 		if !strings.Contains(message, advice) || !strings.Contains(message, folder) || strings.Contains(message, "5ec2") {
 			t.Errorf("%s: %v", text, err)
 		}
+	}
+}
+
+func TestABrokenSourceDoesNotLeadToTheNextOne(t *testing.T) {
+	setUp(t, ",", "", map[string]string{"config.toml": config, "token": token})
+	if found, err := Complete(Settings{}, ""); err == nil {
+		t.Errorf("a comma has led to %s", found.Origin)
+	}
+	link(t, "missing", filepath.Join(setUp(t, "", "", nil), "config.toml"))
+	if found, err := Complete(Settings{}, ""); err == nil {
+		t.Errorf("a dangling link has led to %s", found.Origin)
+	}
+}
+
+func link(t *testing.T, target, path string) {
+	if err := os.Symlink(target, path); err != nil {
+		t.Fatal(err)
+	}
+}
+
+func TestAPathIsRelativeToTheFolderThatALinkLeadsTo(t *testing.T) {
+	folder := setUp(t, "", "", map[string]string{"config.toml": strings.Replace(config, "'token'", "'../kvorum/token'", 1), "token": token})
+	linked := filepath.Join(t.TempDir(), "linked")
+	link(t, folder, linked)
+	expect(t, Settings{}, filepath.Join(linked, "config.toml"), listed, token, "prod")
+}
+
+func TestAGivenAuthorityKeepsTheFilesRevocationList(t *testing.T) {
+	folder := setUp(t, "", "", map[string]string{"config.toml": config + "revoked = 'revoked.pem'", "token": token})
+	found := expect(t, Settings{Identity: transport.IdentityFiles{CA: "own.pem"}}, "", listed, token, "prod")
+	if found.Identity != (transport.IdentityFiles{CA: "own.pem", Revoked: filepath.Join(folder, "revoked.pem")}) {
+		t.Errorf("the files are %+v", found.Identity)
 	}
 }

@@ -136,3 +136,11 @@ func TestAWrongFileIsNamedButNotShown(t *testing.T) {
 		}
 	}
 }
+
+func TestAnAuthorityThatIsCutOffIsRefused(t *testing.T) {
+	whole := toPEM("CERTIFICATE", issue("authority", nil).Leaf.Raw)
+	must(IdentityFiles{CA: save(t, whole+whole)}.Load())
+	if _, err := (IdentityFiles{CA: save(t, whole+whole[:100])}).Load(); err == nil {
+		t.Error("the second certificate was passed over")
+	}
+}

@@ -46,12 +46,9 @@ func (files IdentityFiles) Load() (*Identity, error) {
 		return nil, errors.New("a client certificate or a revocation list needs the cluster's authority: set " + caSetting)
 	}
 	identity := &Identity{roots: x509.NewCertPool(), revoked: map[string]bool{}}
-	authority, err := textfile.ReadPEM(files.CA)
+	err := identity.loadRoots(files.CA)
 	if err != nil {
 		return nil, err
-	}
-	if !identity.roots.AppendCertsFromPEM(authority) {
-		return nil, fmt.Errorf("%s has no CA certificate: expected PEM from BEGIN CERTIFICATE to END CERTIFICATE", files.CA)
 	}
 	if files.Certificate != "" {
 		if identity.certificate, err = loadKeyPair(files.Certificate, files.Key); err != nil {
@@ -80,31 +77,49 @@ func loadKeyPair(certificatePath, keyPath string) (tls.Certificate, error) {
 	return pair, nil
 }
 
-// loadRevoked does not check the lists' signatures: the file is as trusted as that of the CA, and can only refuse more nodes.
-func (i *Identity) loadRevoked(path string) error {
+// readBlocks returns the PEM blocks of one kind in a file. There must be at least one, and all must be intact.
+func readBlocks(path, kind, what string) (blocks [][]byte, err error) {
 	text, err := textfile.ReadPEM(path)
 	if err != nil {
-		return err
+		return nil, err
 	}
-	lists := 0
 	for block, rest := pem.Decode(text); block != nil; block, rest = pem.Decode(rest) {
-		if block.Type != "X509 CRL" {
-			continue
+		if block.Type == kind {
+			blocks = append(blocks, block.Bytes)
 		}
-		list, err := x509.ParseRevocationList(block.Bytes)
+	}
+	// The PEM decoder passes over a damaged block in silence.
+	if len(blocks) == 0 || len(blocks) != strings.Count(string(text), "BEGIN "+kind) {
+		return nil, fmt.Errorf("%s: a %s is missing or damaged: expected PEM from BEGIN %s to END %[3]s", path, what, kind)
+	}
+	return blocks, nil
+}
+
+func (i *Identity) loadRoots(path string) error {
+	blocks, err := readBlocks(path, "CERTIFICATE", "CA certificate")
+	for _, block := range blocks {
+		root, err := x509.ParseCertificate(block)
+		if err != nil {
+			return fmt.Errorf("%s: a CA certificate is damaged: %w", path, err)
+		}
+		i.roots.AddCert(root)
+	}
+	return err
+}
+
+// loadRevoked does not check the lists' signatures: the file is as trusted as that of the CA, and can only refuse more nodes.
+func (i *Identity) loadRevoked(path string) error {
+	blocks, err := readBlocks(path, "X509 CRL", "revocation list")
+	for _, block := range blocks {
+		list, err := x509.ParseRevocationList(block)
 		if err != nil {
 			return fmt.Errorf("%s: the revocation list is damaged: %w", path, err)
 		}
 		for _, entry := range list.RevokedCertificateEntries {
 			i.revoked[entry.SerialNumber.String()] = true
 		}
-		lists++
 	}
-	// The PEM decoder passes over a damaged block in silence.
-	if lists == 0 || lists != strings.Count(string(text), "BEGIN X509 CRL") {
-		return fmt.Errorf("%s has no intact revocation list: expected PEM from BEGIN X509 CRL to END X509 CRL", path)
-	}
-	return nil
+	return err
 }
 
 // config returns the settings for one connection to a node. If the node's id is zero, the handshake fills it in.
