@@ -192,3 +192,24 @@ func TestACounterBeyondAnInt64SaysSo(t *testing.T) {
 		t.Errorf("2^63 is %d, %v", value, fits)
 	}
 }
+
+func TestUpdateAndMergeWriteOnlyWhatTheyCanReadAgain(t *testing.T) {
+	t.Parallel()
+	ctx, bucket, key := t.Context(), connect(t).Bucket("registers"), newKey(t)
+	write := func(size int) []error {
+		return []error{
+			errorOf(bucket.Update(ctx, key, func([]byte) ([]byte, error) { return make([]byte, size), nil })),
+			errorOf(bucket.Merge(ctx, key, func([][]byte) ([]byte, error) { return make([]byte, size), nil })),
+		}
+	}
+	check(errors.Join(write(wire.ValueBytes)...))
+	for _, err := range write(wire.ValueBytes + 1) {
+		expectError(t, err, ErrTooLarge)
+	}
+	must(bucket.Put(ctx, key, make([]byte, wire.ValueBytes+1)))
+	for _, err := range write(1) {
+		expectText(t, expectError(t, err, ErrLargeValue), "Put with Replacing")
+	}
+	expectError(t, errorOf(bucket.TryAcquire(ctx, key)), ErrLeaseHeld)
+	must(bucket.Put(ctx, key, nil, Replacing(must(bucket.Get(ctx, key, WithLargeValues())).Context)))
+}

@@ -170,7 +170,7 @@ func (l *Lease) keepRenewing() {
 
 // read returns the key's value and revision. The revision is 0 if nobody holds the lease.
 func (l *Lease) read(ctx context.Context) (holder []byte, revision uint64, err error) {
-	read, err := l.bucket.get(ctx, l.key, &settings{request: wire.NewOptions(), timeout: l.timeout})
+	read, err := l.bucket.get(ctx, l.key, &settings{request: wire.NewOptions(), timeout: l.timeout, allowsLarge: true})
 	if err != nil || len(read.Values) == 0 {
 		return nil, 0, err
 	}

@@ -2,6 +2,7 @@ package kvorum
 
 import (
 	"context"
+	"errors"
 	"maps"
 	"math/rand/v2"
 	"strings"
@@ -23,7 +24,10 @@ const (
 // Merge reads all siblings of a key, calls the function with them, and replaces exactly those with its result. The function gets no
 // siblings if the key has no value. If it fails, nothing is written and its error is returned, wrapped.
 //
-// A concurrent write is not lost: it remains as a sibling for the next Merge. The new value has only the metadata in the options.
+// A concurrent write is not lost: it remains as a sibling for the next Merge. The new value has only the expiry, content type and tags
+// in the options: those of the siblings are dropped.
+//
+// Values are limited to 1 MiB. A larger sibling is [ErrLargeValue], and a larger result is [ErrTooLarge].
 func (b *Bucket) Merge(
 	ctx context.Context, key string, merge func(siblings [][]byte) ([]byte, error), options ...Option,
 ) (WriteResult, error) {
@@ -38,7 +42,7 @@ func (b *Bucket) Merge(
 		for index, sibling := range read.Values {
 			siblings[index] = sibling.Bytes
 		}
-		value, err = merge(siblings)
+		value, err = checkResult(merge(siblings))
 	}
 	if err != nil {
 		return WriteResult{}, b.writeError("merge", key, nil, err)
@@ -59,7 +63,21 @@ func (b *Bucket) getValues(ctx context.Context, key string, s settings) (ReadRes
 	if read.CRDT != nil {
 		return ReadResult{}, errHoldsCRDT
 	}
+	if err == errLargeValue {
+		err = &refusedLocally{code: ErrLargeValue, cause: errors.New("the value is over 1 MiB: " + largeUpdateAdvice)}
+	}
 	return read, err
+}
+
+const largeUpdateAdvice = "for such values use Get with WithLargeValues, then OpenValue, then Put with Replacing"
+
+// checkResult refuses a value that the next read-modify-write could not read.
+func checkResult(value []byte, err error) ([]byte, error) {
+	if err == nil && len(value) > wire.ValueBytes {
+		refusal := &wire.TooLargeError{What: wire.LimitValue, Size: uint64(len(value)), Limit: wire.ValueBytes}
+		return nil, &refusedLocally{code: ErrTooLarge, refusal: refusal, cause: errors.New(largeUpdateAdvice)}
+	}
+	return value, err
 }
 
 // Update replaces the value of a key in a consensus bucket by compare-and-set. The function gets the old value, or nil if there is none.
@@ -67,6 +85,8 @@ func (b *Bucket) getValues(ctx context.Context, key string, s settings) (ReadRes
 //
 // If another write intervenes, Update reads the key and calls the function again. After 30 seconds it fails with [ErrConditionFailed].
 // The content type and the tags are kept unless the options replace them. The old value's expiry is not.
+//
+// Values are limited to 1 MiB. A larger old value is [ErrLargeValue], and a larger result is [ErrTooLarge].
 func (b *Bucket) Update(ctx context.Context, key string, change func(old []byte) ([]byte, error), options ...Option) (WriteResult, error) {
 	s, err := b.prepare(forUpdate, key, options)
 	end := time.Now().Add(updatePatience)
@@ -97,7 +117,7 @@ func (b *Bucket) prepareUpdate(
 	if read.Exists() {
 		old = read.Values[0]
 	}
-	value, err := change(old.Bytes)
+	value, err := checkResult(change(old.Bytes))
 	if err != nil {
 		return nil, nil, err
 	}
