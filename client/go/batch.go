@@ -74,6 +74,9 @@ func (b *Bucket) PutBatch(ctx context.Context, items []BatchItem, options ...Opt
 		outcomes, err = b.sendRetiming(ctx, request, &s)
 	}
 	if err != nil {
+		if slices.ContainsFunc(items, func(item BatchItem) bool { return refusedRetry(item.Options).Retry }) {
+			request.Options = wire.Options{Retry: true}
+		}
 		return nil, b.writeError("put a batch in", "", &request.Options, err)
 	}
 	results := make([]Outcome[WriteResult], len(items))

@@ -32,7 +32,7 @@ func TestBadInputIsExplainedAndNotSent(t *testing.T) {
 		"is 3.6µs, but must be 0":   errorOf(client.CreateBucket(ctx, "b", BucketSettings{TTL: 3600})),
 		"of a lease is 30ns":        errorOf(bucket.Acquire(ctx, "k", WithTTL(30))),
 		"must be UTF-8":             errorOf(bucket.Put(ctx, "k", nil, WithTags(map[string]string{"a": "\xff"}))),
-		"id is zero":                errorOf(bucket.Put(ctx, "k", nil, WithRetry(OperationID{}))),
+		"id is zero":                errorOf(bucket.Put(ctx, "k", nil, WithOperation(OperationID{}))),
 		"from 1ms to 1m":            errorOf(bucket.Get(ctx, "k", WithTimeout(10))),
 		"the change is empty":       errorOf(bucket.Apply(ctx, "k", Fields(Field("f", Change{})))),
 		"item 1: a key has":         errorOf(bucket.GetBatch(ctx, []string{"k", ""})),
@@ -212,4 +212,23 @@ func TestUpdateAndMergeWriteOnlyWhatTheyCanReadAgain(t *testing.T) {
 	}
 	expectError(t, errorOf(bucket.TryAcquire(ctx, key)), ErrLeaseHeld)
 	must(bucket.Put(ctx, key, nil, Replacing(must(bucket.Get(ctx, key, WithLargeValues())).Context)))
+}
+
+func TestAnUncertainUpdateAdvisesAReadAndARefusedRetryKeepsTheDoubt(t *testing.T) {
+	t.Parallel()
+	relay, client := startRelay(t)
+	ctx, bucket, key, retry := t.Context(), client.Bucket("registers"), newKey(t), WithRetry(NewOperationID())
+	relay.once(func(e *exchange, _ *wire.PutRequest) { e.answer(wire.ResponseDone) })
+	failure := expectError(t, errorOf(bucket.Update(ctx, key, func([]byte) ([]byte, error) { return nil, nil })), ErrOutcomeUnknown)
+	expectText(t, failure, "read the key")
+	for _, err := range []error{
+		errorOf(bucket.Update(ctx, key, nil, retry)),
+		errorOf(bucket.Merge(ctx, key, nil, retry)),
+		errorOf(bucket.Put(ctx, key, nil, WithRetry(failure.Operation))),
+		errorOf(bucket.PutBatch(ctx, []BatchItem{{Key: key, Options: []Option{retry}}})),
+	} {
+		if expectError(t, err, ErrInvalidArgument, ErrOutcomeUnknown).Operation != (OperationID{}) {
+			t.Errorf("%q offers an id that no attempt has had", err)
+		}
+	}
 }

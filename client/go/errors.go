@@ -37,6 +37,7 @@ type Error struct {
 	// MaybeApplied is false only if it is certain that nothing was written. If it is true, the error matches [ErrOutcomeUnknown].
 	MaybeApplied bool
 	// Operation is the id of a failed write. Repeat the write with [WithRetry] and this id, so that it takes effect once.
+	// It is zero for a call without that option, such as [Bucket.Update].
 	Operation OperationID
 
 	// Code is the code of a node's error, or of an argument that the client has refused. It may be 0, or from a later version.
@@ -73,6 +74,8 @@ func (e *Error) Error() string {
 	switch {
 	case e.MaybeApplied && e.Operation != OperationID{}:
 		fmt.Fprintf(&text, " (it may have been applied: retry it as the operation %s)", e.Operation)
+	case e.MaybeApplied && (e.Op == "update" || e.Op == "merge"):
+		text.WriteString(" (it may have been applied: read the key to find out)")
 	case e.MaybeApplied:
 		text.WriteString(" (it may have been applied)")
 	case e.isWrite:

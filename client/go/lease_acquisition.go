@@ -42,7 +42,7 @@ func (b *Bucket) acquire(ctx context.Context, key string, waits bool, options []
 		err = b.checkHoldsLeases(ctx)
 	}
 	if err != nil {
-		return nil, b.writeError("acquire", key, nil, err)
+		return nil, b.writeError("acquire", key, refusedRetry(options), err)
 	}
 	a := acquisition{lease: lease}
 	if err = a.run(ctx, waits); err == nil {

@@ -154,12 +154,17 @@ func WithOperation(id OperationID) Option { return withID("WithOperation", id, f
 func WithRetry(id OperationID) Option { return withID("WithRetry", id, true) }
 
 func withID(name string, id OperationID, isRetry bool) Option {
-	if id == (OperationID{}) {
-		return refuse(name, invalid("the operation id is zero: use that of an error, or one from NewOperationID"))
-	}
-	return set(name, forWrites|forDeleteVersion, func(s *settings) {
-		s.request.Operation, s.request.Retry = id, s.request.Retry || isRetry
-	})
+	return Option{name, forWrites | forDeleteVersion, func(s *settings) error {
+		if s.request.Operation, s.request.Retry = id, s.request.Retry || isRetry; id == (OperationID{}) {
+			return invalid("the operation id is zero: use that of an error, or one from NewOperationID")
+		}
+		return nil
+	}}
+}
+
+// refusedRetry returns the options for the error of a call that takes no [WithRetry]. If it was given one, the doubt must stay.
+func refusedRetry(options []Option) *wire.Options {
+	return &wire.Options{Retry: slices.ContainsFunc(options, func(option Option) bool { return option.name == "WithRetry" })}
 }
 
 // Replacing makes a put or delete replace exactly the values that were read or written with this causal context, which may be none.

@@ -28,6 +28,7 @@ const (
 // in the options: those of the siblings are dropped.
 //
 // Values are limited to 1 MiB. A larger sibling is [ErrLargeValue], and a larger result is [ErrTooLarge].
+// There is no [WithRetry] for this call: after [ErrOutcomeUnknown], read the key to find out whether it was applied.
 func (b *Bucket) Merge(
 	ctx context.Context, key string, merge func(siblings [][]byte) ([]byte, error), options ...Option,
 ) (WriteResult, error) {
@@ -45,7 +46,7 @@ func (b *Bucket) Merge(
 		value, err = checkResult(merge(siblings))
 	}
 	if err != nil {
-		return WriteResult{}, b.writeError("merge", key, nil, err)
+		return WriteResult{}, b.writeError("merge", key, refusedRetry(options), err)
 	}
 	if s.replaces = wire.ReplacesNone; len(read.Context) > 0 {
 		s.replaces = &wire.ContextReplaces{Context: read.Context}
@@ -53,7 +54,7 @@ func (b *Bucket) Merge(
 	s.request.Operation = wire.NewOperation()
 	request := b.putRequest(key, &s)
 	done, err := b.put(ctx, request, value, &s)
-	return newWriteResult(done), b.writeError("merge", key, &request.Options, err)
+	return newWriteResult(done), b.writeError("merge", key, nil, err)
 }
 
 // getValues is the read of a read-modify-write.
@@ -87,6 +88,7 @@ func checkResult(value []byte, err error) ([]byte, error) {
 // The content type and the tags are kept unless the options replace them. The old value's expiry is not.
 //
 // Values are limited to 1 MiB. A larger old value is [ErrLargeValue], and a larger result is [ErrTooLarge].
+// There is no [WithRetry] for this call: after [ErrOutcomeUnknown], read the key to find out whether it was applied.
 func (b *Bucket) Update(ctx context.Context, key string, change func(old []byte) ([]byte, error), options ...Option) (WriteResult, error) {
 	s, err := b.prepare(forUpdate, key, options)
 	end := time.Now().Add(updatePatience)
@@ -98,11 +100,11 @@ func (b *Bucket) Update(ctx context.Context, key string, change func(old []byte)
 		}
 		done, writeErr := b.put(ctx, request, value, &s)
 		if cluster.TagOf(writeErr) != wire.ErrorConditionFailed || time.Now().After(end) {
-			return newWriteResult(done), b.writeError("update", key, &request.Options, writeErr)
+			return newWriteResult(done), b.writeError("update", key, nil, writeErr)
 		}
 		err = b.cluster.Pause(ctx, rand.N(min(spread*time.Since(begun), longestUpdatePause)+1))
 	}
-	return WriteResult{}, b.writeError("update", key, nil, err)
+	return WriteResult{}, b.writeError("update", key, refusedRetry(options), err)
 }
 
 // prepareUpdate reads the key, and returns the conditional put of its new value.
