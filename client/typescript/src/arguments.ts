@@ -113,11 +113,21 @@ export const WRITE = `${QUORUM} operationId retry`;
 export const REPLACE = "context sibling ifRevision";
 export const VALUE = "ttlMs expiresAtMs contentType tags";
 
+/** This also accepts the objects of another realm, such as a test runner's. */
+export function isPlainObject(given: unknown): given is object {
+  return Object.prototype.toString.call(given) === "[object Object]";
+}
+
+function unknownOption(given: object, name: string, names: ReadonlySet<string>): ArgumentError {
+  const fault = isPlainObject(given) ? `There is no option "${name}" here.` : "Pass the options by name, in a plain object.";
+  return new ArgumentError(`${fault} The options are ${[...names].join(", ")}.`);
+}
+
 /** A misspelled option must not be ignored: a put without its condition or context would overwrite other writes. */
 export function checkOptions(given: CallOptions | PutItem, names: ReadonlySet<string>): void {
   if (typeof given !== "object" || given === null) throw new ArgumentError(`The options must be an object, not ${typeName(given)}.`);
   for (const name in given) {
-    if (!names.has(name)) throw new ArgumentError(`There is no option "${name}" here. The options are ${[...names].join(", ")}.`);
+    if (!names.has(name)) throw unknownOption(given, name, names);
   }
   const { signal, timeoutMs } = given as CallOptions;
   checkSignal(signal);

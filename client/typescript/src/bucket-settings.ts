@@ -63,10 +63,15 @@ export function toSettings({ rule = "siblings", n = 3, r, w, ttlMs, versioning }
 }
 
 /** @internal */
+export function ruleOf(settings: wire.Settings): MergeRule {
+  return (Object.keys(RULES) as MergeRule[]).find((rule) => RULES[rule] === settings.rule) ?? "siblings";
+}
+
+/** @internal */
 export function toBucketSettings({ name, settings }: wire.Bucket): BucketSettings {
   return {
     name,
-    rule: (Object.keys(RULES) as MergeRule[]).find((rule) => RULES[rule] === settings.rule) ?? "siblings",
+    rule: ruleOf(settings),
     n: settings.class === DEFAULT_CLASS ? 3 : settings.class,
     r: settings.r,
     w: settings.w,

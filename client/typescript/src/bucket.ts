@@ -106,6 +106,8 @@ export class Bucket {
    * a sibling for the next merge. For a missing key, `combine` gets no values.
    *
    * The values may have up to 1 MiB. The new one has the expiry, content type and tags of the options, and not those of the old ones.
+   *
+   * @throws ConditionFailedError after a concurrent write in a consensus bucket, which has no siblings. Use {@link update} there.
    */
   async merge(key: Bytes, combine: (values: Buffer[]) => Bytes | Promise<Bytes>, given: options.MergeOptions = {}): Promise<WriteResult> {
     check.checkWrite(given, NAMES.merge, () => check.checkFunction(combine, "merge"));
@@ -150,7 +152,7 @@ export class Bucket {
   }
 
   /** Reads up to 1,024 keys, and returns their outcomes in order. */
-  async getMany(keys: Iterable<Bytes>, given: options.GetOptions = {}): Promise<Outcome<GetResult>[]> {
+  async getMany(keys: Iterable<Bytes> & object, given: options.GetOptions = {}): Promise<Outcome<GetResult>[]> {
     check.checkOptions(given, NAMES.get);
     return await getBatch(this.#cluster, this.name, keys, given, (outcome, key) => {
       if (outcome.kind === "Merged") throw unexpected("Merged", "Get");
@@ -175,7 +177,7 @@ export class Bucket {
   }
 
   /** Reads up to 1,024 CRDTs, and returns their outcomes in order. */
-  async readMany(keys: Iterable<Bytes>, given: options.QuorumOptions = {}): Promise<Outcome<ReadResult>[]> {
+  async readMany(keys: Iterable<Bytes> & object, given: options.QuorumOptions = {}): Promise<Outcome<ReadResult>[]> {
     check.checkOptions(given, NAMES.quorum);
     return await getBatch(this.#cluster, this.name, keys, given, (outcome) => {
       if (outcome.kind === "Done") throw unexpected("Get", "Merged");
@@ -270,6 +272,7 @@ export class Bucket {
     const { version, start = 0, end = Number.MAX_SAFE_INTEGER, ...read } = given;
     check.checkInteger(start, "start", 0, Number.MAX_SAFE_INTEGER);
     check.checkInteger(end, "end", 0, Number.MAX_SAFE_INTEGER);
+    if (start > end) throw new ArgumentError(`start (${start}) is after end (${end}). Both are offsets, and end is not a length.`);
     if (version !== undefined && version?.manifest === undefined) throw new ArgumentError("version must be one of a result's versions.");
     const find = (signal: AbortSignal) => this.#onlyVersion(location.key, { ...read, signal });
     return streamOf(given.signal, async function* (signal) {

@@ -6,7 +6,7 @@ import { Bucket } from "./bucket.ts";
 import { Cluster } from "./cluster/cluster.ts";
 import { type ConnectOptions, resolveSettings } from "./config/settings.ts";
 import { ArgumentError, KvorumError, ProtocolError } from "./errors.ts";
-import { advised } from "./failures.ts";
+import { advised, nameBucket } from "./failures.ts";
 import type { CallOptions } from "./options.ts";
 import { orError } from "./waiting.ts";
 import type { Request } from "./wire/messages.ts";
@@ -79,6 +79,7 @@ export class Client implements AsyncDisposable {
   async #learn(request: Request, options: CallOptions): Promise<BucketSettings> {
     const done = await orError(this.#cluster.call(request, "Buckets", options));
     // Creating a bucket has no operation id, so the usual advice does not apply.
+    if (done instanceof KvorumError && request.kind === "BucketShow") nameBucket(done, request.body.name);
     if (done instanceof KvorumError) throw advised(done, "Check with describeBucket() whether the bucket was created.");
     const [bucket] = done.buckets;
     if (bucket === undefined) {

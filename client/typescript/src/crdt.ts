@@ -9,17 +9,26 @@ import type { Joined, MergedDone, Operation, UpdateDone } from "./wire/messages.
 
 const CHANGE_ITEMS = 1024;
 
-/** A change of a counter, set or register, or of a map's field with that type. */
-export type FieldChange =
-  | { increment: number | bigint }
-  | { decrement: number | bigint }
-  | { add: readonly Bytes[] | ReadonlySet<Bytes> }
-  | { remove: readonly Bytes[] | ReadonlySet<Bytes> }
-  | { assign: Bytes }
-  | { clear: true };
+interface Changes {
+  increment: number | bigint;
+  decrement: number | bigint;
+  add: readonly Bytes[] | ReadonlySet<Bytes>;
+  remove: readonly Bytes[] | ReadonlySet<Bytes>;
+  assign: Bytes;
+  clear: true;
+  fields: Readonly<Record<string, FieldChange>> | Iterable<readonly [Bytes, FieldChange]>;
+}
+
+/** An object with one of these changes, and no other. */
+type OneOf<Name extends keyof Changes> = Name extends unknown
+  ? Pick<Changes, Name> & Partial<Record<Exclude<keyof Changes, Name>, never>>
+  : never;
+
+/** A change of a map's field, which is a counter, set or register. */
+export type FieldChange = OneOf<Exclude<keyof Changes, "fields">>;
 
 /** A change of a CRDT. It must match the bucket's merge rule. `fields` changes a map atomically, and only a field can be cleared. */
-export type Change = FieldChange | { fields: Readonly<Record<string, FieldChange>> | Iterable<readonly [Bytes, FieldChange]> };
+export type Change = OneOf<Exclude<keyof Changes, "clear">>;
 
 /** The value of a CRDT. */
 export type Crdt =
@@ -60,11 +69,16 @@ function limited<T>(given: Iterable<T>, name: string): T[] {
 
 const toElements = (given: Iterable<Bytes>, name: string) => limited(given, name).map((element) => toBuffer(element, "An element"));
 
+function toAmount(given: number | bigint, name: string, opposite: string): bigint {
+  if (given < 0) throw new ArgumentError(`${name} cannot be negative. Use ${opposite} instead.`);
+  return toU64(given, name);
+}
+
 /** @internal */
-export function toOperation(change: Change, isField = false): Operation {
+export function toOperation(change: Change | FieldChange, isField = false): Operation {
   if (typeof change === "object" && change !== null && Object.keys(change).length === 1) {
-    if ("increment" in change) return { kind: "Increment", by: toU64(change.increment, "increment") };
-    if ("decrement" in change) return { kind: "Decrement", by: toU64(change.decrement, "decrement") };
+    if ("increment" in change) return { kind: "Increment", by: toAmount(change.increment, "increment", "decrement") };
+    if ("decrement" in change) return { kind: "Decrement", by: toAmount(change.decrement, "decrement", "increment") };
     if ("add" in change) return { kind: "Add", elements: toElements(change.add, "add") };
     if ("remove" in change) return { kind: "Remove", elements: toElements(change.remove, "remove") };
     if ("assign" in change) return { kind: "Assign", value: toBuffer(change.assign, "assign") };
@@ -76,7 +90,7 @@ export function toOperation(change: Change, isField = false): Operation {
     }
   }
   throw new ArgumentError(
-    `A change must be an object with one of increment, decrement, add, remove, assign and ${isField ? "clear" : "fields"}.`,
+    `A change must be an object with only one of increment, decrement, add, remove, assign and ${isField ? "clear" : "fields"}.`,
   );
 }
 

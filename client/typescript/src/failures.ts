@@ -2,7 +2,7 @@
 
 import * as errors from "./errors.ts";
 import { AccessRefusalTags, ArgumentTags, ContextReasonTags, FailureTags, LimitTags } from "./wire/messages.ts";
-import type { Argument, Failure, Limit, OwnerFailure } from "./wire/messages.ts";
+import type { AccessRefusal, Argument, ContextReason, Failure, Limit, Needed, OwnerFailure } from "./wire/messages.ts";
 
 /** Returns the name of a node. */
 export type NodeNames = (id: string) => string;
@@ -32,11 +32,13 @@ const CLASSES: Partial<Record<Failure["kind"], typeof errors.RequestError>> = {
 };
 
 const RETRY = "Repeat it with this error's operationId and retry: true.";
+const NO_BUCKET = "The bucket does not exist.";
+const OTHER_RULE = "the call does not match the bucket's merge rule";
 const DOWNLOAD = "Read it with download(), or get it with allowLarge: true.";
 
 const MESSAGES: Partial<Record<Failure["kind"], string>> = {
   OutcomeUnknown: `The write may have been applied. ${RETRY}`,
-  NoSuchBucket: "The bucket does not exist. Create it with createBucket().",
+  NoSuchBucket: `${NO_BUCKET} Create it with createBucket().`,
   BucketExists: "The bucket already exists.",
   TooManySiblings: "The key has too many siblings. Merge them with merge().",
   DeadlineExceeded: "The request timed out before anything was applied.",
@@ -63,7 +65,7 @@ const REMEDIES: Partial<Record<Argument, string>> = {
   NothingToDelete: "the key has no value to delete",
   Empty: "a batch, a page and a change each need at least one item",
   Expired: "expiresAtMs is in the past",
-  Rule: "the call does not match the bucket's merge rule",
+  Rule: `${OTHER_RULE}. Use put() for values, and change() for the bucket's type of CRDT`,
   FieldKind: "the map's field has another type",
   Field: "a field name is empty or appears twice",
   Amount: "the counter would overflow 64 bits",
@@ -75,6 +77,33 @@ const REMEDIES: Partial<Record<Argument, string>> = {
   Majority: "a consensus bucket has at least 3 replicas and always uses a majority, so leave out r and w",
   Versioning: "versions need a bucket with the rule consensus",
 };
+
+/** Errors about missing credentials say this, because the user may have set them where the client has not looked. */
+export const NOT_READ = "A client with explicit endpoints reads neither KVORUM_TOKEN nor the default config file";
+
+const ACCESS_REFUSALS: Partial<Record<AccessRefusal, string>> = {
+  Nothing: `The node needs a token or a client certificate. Pass token, configFile, or tls with cert and key. ${NOT_READ}.`,
+  Wrong: "The access token is wrong. Check that it is for this cluster.",
+  Expired: "The access token has expired. Create another with kv auth create.",
+  Revoked: "The access token or the client certificate was revoked. Connect with another.",
+};
+
+const CONTEXT_FAULTS: Partial<Record<ContextReason, string>> = {
+  Malformed: "is malformed",
+  Version: "has a version that the node does not know",
+  Tag: "was altered, is too old, or is from another cluster",
+  Key: "belongs to another key or bucket",
+};
+
+/** In the order of their bits. */
+const RIGHTS = ["read", "write", "admin"];
+
+function describeNeeded(needed: Needed): string {
+  if (needed.kind === "Operator") return "No token allows this. Connect with the operator's client certificate.";
+  if (needed.kind !== "Rights") return "The token does not allow this.";
+  const rights = RIGHTS.filter((_, bit) => needed.rights & (1 << bit)).join(" and ");
+  return `The token lacks ${rights} rights in the bucket ${needed.bucket}, or has them only for other key prefixes.`;
+}
 
 function listed(causes: OwnerFailure[], names: NodeNames): string {
   return causes.length === 0 ? "" : ` (${causes.map(({ node, cause }) => `${names(node)}: ${cause}`).join(", ")})`;
@@ -91,7 +120,7 @@ function describe(failure: Failure, names: NodeNames): string {
     case "Overloaded":
       return `The cluster is overloaded. Try again in ${failure.retryAfterMs} ms.`;
     case "BadContext":
-      return `The context was refused (${failure.reason}). Read the key again, and use that context.`;
+      return `The context ${CONTEXT_FAULTS[failure.reason] ?? "was refused"}. Read the key again, and use that context.`;
     case "InvalidArgument":
       return `The request is invalid: ${REMEDIES[failure.argument] ?? failure.argument}.`;
     case "TooLarge":
@@ -101,9 +130,9 @@ function describe(failure: Failure, names: NodeNames): string {
     case "Uncovered":
       return `The listing would have gaps: ${failure.partitions} partitions have too few reachable replicas.`;
     case "Unauthenticated":
-      return `Authentication failed (${failure.reason}). Connect with a valid token or certificate.`;
+      return ACCESS_REFUSALS[failure.reason] ?? "Authentication failed. Connect with a valid token or certificate.";
     case "Forbidden":
-      return `The token does not allow this${failure.needed.kind === "Rights" ? ` in the bucket ${failure.needed.bucket}` : ""}.`;
+      return describeNeeded(failure.needed);
     case "ClockSkew":
       return `The coordinator's clock is ${failure.skewMs} ms off.`;
     case "SessionUnmet":
@@ -188,12 +217,21 @@ export function inDoubt(error: errors.KvorumError, operation: Buffer): errors.Kv
   return told;
 }
 
+function reword(error: Error, usual: string, better: string): void {
+  error.message = error.message.replace(usual, () => better);
+  if (error.stack) error.stack = error.stack.replace(usual, () => better);
+}
+
+/** Adds what a node's error leaves out: the name of the bucket, and its rule if that is known. */
+export function nameBucket(error: Error, bucket: string, rule?: string): void {
+  reword(error, NO_BUCKET, `The bucket ${bucket} does not exist.`);
+  if (rule !== undefined) reword(error, OTHER_RULE, `the call does not match the rule "${rule}" of the bucket ${bucket}`);
+}
+
 /** Replaces the advice of an error, for a call that does not take the options that the usual advice names. */
 export function advised(error: unknown, advice: string): unknown {
   if (!(error instanceof errors.KvorumError)) return error;
-  const usual = error instanceof errors.LargeValueError ? DOWNLOAD : RETRY;
-  error.message = error.message.replace(usual, advice);
-  if (error.stack) error.stack = error.stack.replace(usual, advice);
+  reword(error, error instanceof errors.LargeValueError ? DOWNLOAD : RETRY, advice);
   error.operationId = undefined;
   return error;
 }

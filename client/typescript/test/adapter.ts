@@ -100,7 +100,7 @@ function putOptions(request: Request): kvorum.PutOptions {
   return { ...writeOptions(request), ...replaces(request), ttlMs: request.ttl_ms, contentType: request.content_type, tags: request.tags };
 }
 
-function toChange(change: WireChange): kvorum.Change {
+function toChange(change: WireChange): kvorum.Change | kvorum.FieldChange {
   switch (change[0]) {
     case 1:
       return { increment: BigInt(change[1]) };
@@ -217,7 +217,11 @@ const OPERATIONS: Record<string, (request: Request) => Promise<object | void>> =
     return { keys: keys.map(({ key }) => hex(key)), siblings: keys.map(({ siblings }) => siblings), prefixes: prefixes.map(hex) };
   },
   async update(request) {
-    const { counter, retryChecked } = await bucketOf(request).change(bytes(request.key), toChange(request.change), writeOptions(request));
+    const { counter, retryChecked } = await bucketOf(request).change(
+      bytes(request.key),
+      toChange(request.change) as kvorum.Change,
+      writeOptions(request),
+    );
     return { retry_checked: retryChecked, merged: counter === null ? null : [2, String(counter)] };
   },
   read: async (request) => showRead(await bucketOf(request).read(bytes(request.key), readOptions(request))),

@@ -8,6 +8,7 @@ import { dial } from "../src/transport/dial.ts";
 import { parseEndpoint } from "../src/config/endpoint.ts";
 import { connect, createOperationId, Session } from "../src/index.ts";
 import { encodeBody } from "../src/wire/frames.ts";
+import { ArgumentTags, FailureTags } from "../src/wire/messages.ts";
 import { failed, FakeNode, getDone, putDone, type Received, TAGS } from "./fake-node.ts";
 
 const optionsOf = (put: Received | undefined) => put?.fields[4] as [Buffer, ...unknown[]];
@@ -125,9 +126,14 @@ test("bad arguments are refused with advice, and nothing is sent", async () => {
     [bucket.put("k", "v", { tags: wrong(new Map()) }), /plain object/],
     [bucket.get("k", { timeoutMs: Infinity }), /1 to 60000/],
     [bucket.get("k", { signal: wrong(new AbortController()) }), /must be an AbortSignal/],
+    [bucket.put("k", "v", wrong(Buffer.from("context"))), /options by name.*context/],
+    // @ts-expect-error The types refuse it too.
     [bucket.getMany("key"), /not a single string/],
+    [bucket.change("k", { increment: -2 }), /Use decrement/],
     [bucket.change("k", { increment: 2 ** 53 }), /a bigint from 2\^53 on/],
-    [bucket.change("k", wrong({ add: ["a"], remove: ["b"] })), /one of increment/],
+    // @ts-expect-error The types refuse it too.
+    [bucket.change("k", { add: ["a"], remove: ["b"] }), /only one of increment/],
+    // @ts-expect-error The types refuse it too.
     [bucket.upload("k", "video.mp4"), /createReadStream/],
     [bucket.acquireLease("k"), /rule consensus/],
     [bucket.acquireLease("k", { ttlMs: 999 }), /from 1000/],
@@ -139,7 +145,29 @@ test("bad arguments are refused with advice, and nothing is sent", async () => {
     name: "TooLargeError",
     notApplied: true,
   });
+  assert.throws(() => bucket.download("k", { start: 100, end: 10 }), /is after end/);
+  const withEmptyKey = Buffer.concat([Buffer.from([0x81, 0xc4, 0, 0xc4, 16]), Buffer.alloc(16, 1)]);
+  for (const state of [withEmptyKey, wrong("text"), wrong({}), wrong(null)]) assert.throws(() => bucket.watch({ state }), /complete bytes/);
   assert.deepEqual(node.received, []);
+});
+
+test("a node's refusal names the bucket, its rule and what is lacking", async () => {
+  let refusal: unknown[] = [];
+  await using node = await FakeNode.start(({ answer }) => answer(refusal));
+  await using client = await connect(node.endpoint);
+  const cases: [string, unknown[], RegExp][] = [
+    ["carts", failed(FailureTags.NoSuchBucket), /bucket carts does not exist/],
+    ["locks", failed(FailureTags.InvalidArgument, [ArgumentTags.Rule]), /rule "consensus" of the bucket locks. Use put/],
+    ["locks", failed(FailureTags.Forbidden, [1, Buffer.from("locks"), 3]), /lacks read and write rights in the bucket locks/],
+    ["locks", failed(FailureTags.Unauthenticated, [1]), /needs a token.*neither KVORUM_TOKEN/],
+    ["locks", failed(FailureTags.BadContext, [4]), /belongs to another key/],
+  ];
+  for (const [bucket, answer, message] of cases) {
+    refusal = answer;
+    await assert.rejects(client.bucket(bucket).put("k", "v"), { message });
+  }
+  refusal = failed(FailureTags.NoSuchBucket);
+  await assert.rejects(client.describeBucket("carts"), /bucket carts does not exist/);
 });
 
 test("plaintext is refused beyond loopback", async () => {
@@ -177,7 +205,7 @@ test("a retry that the client refuses stays in doubt, and keeps its id", async (
     ),
     bucket.deleteVersion("k", 1n, late),
     bucket.upload("k", ["v"], late),
-    bucket.upload("k", "a path", retry),
+    bucket.upload("k", "a path" as never, retry),
     bucket.merge("k", () => "v", retry),
     bucket.update("k", () => "v", retry),
   ];

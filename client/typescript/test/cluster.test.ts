@@ -109,3 +109,14 @@ test("a client with certificates reaches kv dev, which has no TLS", async () => 
   await using client = await connect({ endpoints: cluster.endpoints, tls: { ca: rootCertificates[0] ?? "" } });
   assert.deepEqual((await client.bucket().get("missing")).values, []);
 });
+
+test("a watch says how to read a large value, and refuses a second loop after a break", async () => {
+  await using client = await connect({ endpoints: cluster.endpoints, timeoutMs: 60_000 });
+  await client.bucket().put("huge", Buffer.alloc(2 ** 20 + 1));
+  const watch = client.bucket().watch({ prefix: "huge" });
+  for await (const event of watch) {
+    assert.throws(() => event.values, { name: "LargeValueError", message: /MiB. Pass the key "huge" and one of the event's versions/ });
+    break;
+  }
+  await assert.rejects(Array.fromAsync(watch), /Start another watch/);
+});

@@ -116,6 +116,8 @@ test("errors name the setting, and show no secret", async () => {
     [{ endpoints: `ada:${TOKEN}@db1:7401` }, {}, /node id/],
     [{ endpoints: `${TOKEN}:7401` }, {}, /host is an access token/],
     [{ endpoints: [] }, {}, /no endpoint/],
+    [{ endpoints: "http://db1:1" }, {}, /"http:..db1:1" is invalid: the scheme/],
+    [{ configFile: new URL("file:///config.toml") as never }, {}, /configFile must be a path/],
     [{ endpoints: ["db1:1", undefined as never] }, {}, /must be a string/],
     [{}, home({ "config.toml": 'endpoints = [["db1:1"]]' }), /endpoints must be a list/],
     [{ endpoints: "db1:1", tls: { ca, revoked: ca } as never }, {}, /tls has no option "revoked".*crl/],

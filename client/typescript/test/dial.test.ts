@@ -28,8 +28,9 @@ test("a node with TLS behind a local tunnel never gets the token in plaintext, e
   await once(tunnel.listen(0, "127.0.0.1"), "listening");
   const options = { endpoints: `127.0.0.1:${(tunnel.address() as AddressInfo).port}`, token: node.token };
   await (await connect({ ...options, tls: { ca: readFileSync(join(node.client, "authority.pem")) } })).close();
-  await assert.rejects(connect({ ...options, tls: { ca: rootCertificates[0] ?? "" } }), /not signed by the client's certificate authority/);
+  await assert.rejects(connect({ ...options, tls: { ca: rootCertificates[0] ?? "" } }), /is this cluster's authority.pem/);
   assert.ok(sent.length > 0 && !Buffer.concat(sent).includes(node.token));
+  await assert.rejects(connect(node.endpoint), /If it uses TLS, pass the option tls.*neither KVORUM_TOKEN/);
 });
 
 test("a slow lookup does not use up the time of the connection", async (t) => {
@@ -45,4 +46,16 @@ test("a slow lookup does not use up the time of the connection", async (t) => {
   const connection = await dial(endpoint, { identity: undefined, token: "" }, new AbortController().signal);
   connection.close();
   assert.equal(connection.cluster, "fake");
+});
+
+test("an HTTP port gets a hint", async () => {
+  await using server = createServer((socket) =>
+    socket
+      .on("error", () => {})
+      .resume()
+      .end("HTTP/1.1 400 Bad Request\r\n\r\n"),
+  );
+  await once(server.listen(0, "127.0.0.1"), "listening");
+  const endpoints = `127.0.0.1:${(server.address() as AddressInfo).port}`;
+  for (const tls of [undefined, { ca: rootCertificates[0] ?? "" }]) await assert.rejects(connect({ endpoints, tls }), /not its HTTP port/);
 });

@@ -5,8 +5,9 @@
 //
 // This is a state machine and not an async loop, so that a request that succeeds at once needs no timer and only one promise.
 
+import { ruleOf } from "../bucket-settings.ts";
 import { AbortError, ClosedError, ConnectionError, KvorumError, TimeoutError } from "../errors.ts";
-import { errorOf, inDoubt, unwrapped } from "../failures.ts";
+import { errorOf, inDoubt, nameBucket, unwrapped } from "../failures.ts";
 import type { Session } from "../session.ts";
 import { type Connection, type Exchange, SILENCE_MS } from "../transport/connection.ts";
 import { featuresOf } from "../transport/features.ts";
@@ -161,6 +162,10 @@ export class Operation<Kind extends ResponseKind> implements Sleeper {
     if (!reason && this.#failedBatch && !isInDoubt) return this.#result.resolve(this.#failedBatch);
     const operation = this.#options?.operation;
     const told = isInDoubt ? inDoubt(error, operation ?? Buffer.alloc(16)) : error;
+    if (this.#bucket !== undefined && !reason) {
+      const settings = this.#cluster.topology.buckets.get(this.#bucket);
+      nameBucket(told, this.#bucket, settings && ruleOf(settings));
+    }
     told.notApplied = !isInDoubt;
     told.operationId = isWrite(this.#request) ? operation : undefined;
     this.#result.reject(told);

@@ -28,7 +28,8 @@ export function parseEndpoint(text: string): Endpoint {
   const [, scheme, id, address = ""] = /^(?:([^:@]*):\/\/)?(?:(.*)@)?(.*)$/s.exec(text.replace(AROUND, "").toLowerCase()) ?? [];
   const [, host = "", port = ""] = /^(.*):(\d{1,5})$/.exec(address) ?? [];
   // The text before the @ may be a password.
-  const invalid = (rule: string) => new ArgumentError(`The endpoint "${redacted(address)}" is invalid: ${rule}.`);
+  const shown = redacted(scheme === undefined ? address : `${scheme}://${address}`);
+  const invalid = (rule: string) => new ArgumentError(`The endpoint "${shown}" is invalid: ${rule}.`);
   if (scheme !== undefined && !["plain", "tls", "quic"].includes(scheme)) throw invalid("the scheme must be tls://, plain:// or none");
   if (Number(port) < 1 || Number(port) > 65_535) throw invalid("it must end in a colon and a port from 1 to 65535");
   if (id !== undefined && !/^[0-9a-f]{32}$/.test(id)) throw invalid("the text before the @ must be a node id of 32 hex digits");

@@ -2,7 +2,7 @@
 //
 // Only the first source with endpoints is used. Mixing them would let a forgotten config file send a test's writes to production.
 
-import { checkTimeout, toList } from "../arguments.ts";
+import { checkTimeout, isPlainObject, toList } from "../arguments.ts";
 import { ArgumentError } from "../errors.ts";
 import { addressOf, type Endpoint, isLoopback, isSameEndpoint, parseEndpoints } from "./endpoint.ts";
 import { checkIsAbsent, type ConfigFile, defaultConfigPath, isFile, readConfigFile, rememberedMembers } from "./file.ts";
@@ -62,10 +62,10 @@ function checkToken(text: unknown, origin: string): string {
 
 /** A URL, a Set or a promise has no names of its own, so it would pass for empty options, which lead to another cluster. */
 function checkNames(given: unknown, owner: string, names: string[]): void {
-  if (Object.prototype.toString.call(given) !== "[object Object]") {
+  if (!isPlainObject(given)) {
     throw new ArgumentError(`The options of ${owner} must be a plain object, with some of ${names.join(", ")}.`);
   }
-  const unknown = Object.keys(given as object).find((name) => !names.includes(name));
+  const unknown = Object.keys(given).find((name) => !names.includes(name));
   if (unknown !== undefined) throw new ArgumentError(`${owner} has no option "${redacted(unknown)}". Its options are ${names.join(", ")}.`);
 }
 

@@ -12,8 +12,8 @@ import { ArgumentError, SourceError } from "../errors.ts";
 import type { Bytes } from "../options.ts";
 import { unlessAborted } from "../waiting.ts";
 
-/** A stream of Node.js or the web, a `Blob`, any other iterable of chunks, or bytes. */
-export type UploadSource = AsyncIterable<Bytes> | Iterable<Bytes> | Blob | Uint8Array;
+/** A stream of Node.js or the web, a `Blob`, any other iterable of chunks, or bytes. A string is refused: it may be a path. */
+export type UploadSource = AsyncIterable<Bytes> | (Iterable<Bytes> & object) | Blob | Uint8Array;
 
 /** @internal */
 export interface Source {

@@ -14,6 +14,8 @@ import { InFlight } from "./in-flight.ts";
 /** A connection is silent if it receives nothing for this long while a request waits. */
 export const SILENCE_MS = 300;
 
+export const NO_GREETING = "the connection ended before the greeting";
+
 const PROTOCOL = 1;
 
 /** All sockets read into this buffer. That is much cheaper than their stream interface, which allocates for each read. */
@@ -59,7 +61,7 @@ export class Connection {
         reader.push(received.subarray(0, length));
       } catch (error) {
         if (!(error instanceof MalformedError)) throw error;
-        this.close(new Error(`its answer is malformed: ${error.message}`));
+        this.close(new Error(`its answer is malformed: ${error.message}`, { cause: error }));
       }
       return true;
     };
@@ -134,7 +136,7 @@ export class Connection {
     if (!this.isOpen) return;
     this.isOpen = false;
     this.socket.destroy();
-    this.#greeting?.reject(reason ?? new Error("the connection ended before the greeting"));
+    this.#greeting?.reject(reason ?? new Error(NO_GREETING));
     for (const exchange of this.#sent.drain()) exchange.onLost();
     for (const exchange of this.#queued) exchange.onLost();
     this.#queued.clear();

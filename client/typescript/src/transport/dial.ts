@@ -6,8 +6,9 @@ import { connect as connectTls, type ConnectionOptions, TLSSocket } from "node:t
 import { addressOf, type Endpoint, isLoopback } from "../config/endpoint.ts";
 import { certifiedNode, type Identity, serverName } from "../config/identity.ts";
 import { ConnectionError, RequestError } from "../errors.ts";
-import { errorOf } from "../failures.ts";
-import { Connection } from "./connection.ts";
+import { errorOf, NOT_READ } from "../failures.ts";
+import { MalformedError } from "../wire/read.ts";
+import { Connection, NO_GREETING } from "./connection.ts";
 
 /** How long opening a connection may take, including the greeting, once the address is known. */
 export const CONNECT_MS = 2000;
@@ -20,6 +21,8 @@ const NO_TLS_CODES = /^(?:ECONNRESET|EPIPE|ERR_SSL_(?:WRONG_VERSION_NUMBER|PACKE
 
 class NoTlsError extends Error {}
 
+const CHECK_PORT = "Check that this is the node's client port, and not its HTTP port";
+const NO_PLAINTEXT = `no node has greeted in plaintext. ${CHECK_PORT}. If it uses TLS, pass the option tls or configFile. ${NOT_READ}`;
 const CANCELLED = "connecting was cancelled";
 
 export interface Credentials {
@@ -41,7 +44,7 @@ export async function dial(endpoint: Endpoint, { identity, token }: Credentials,
         if (!mayBePlain || !(error instanceof NoTlsError)) throw error;
       }
     }
-    if (!mayBePlain) throw new Error("TLS needs the cluster's authority.pem: pass the option tls or configFile");
+    if (!mayBePlain) throw new Error(`TLS needs the cluster's authority.pem: pass the option tls or configFile. ${NOT_READ}`);
     return await open((onread) => connectTcp({ host: endpoint.host, port: endpoint.port, onread }), endpoint, token, signal);
   } catch (error) {
     const isRevoked = (error as NodeJS.ErrnoException).code?.endsWith("ALERT_CERTIFICATE_REVOKED");
@@ -52,7 +55,8 @@ export async function dial(endpoint: Endpoint, { identity, token }: Credentials,
 
 function reasonOf({ message, code = "" }: NodeJS.ErrnoException): string {
   // Node.js advises the system's certificate authorities, which this client never uses.
-  if (message.includes("--use-system-ca")) return `its certificate is not signed by the client's certificate authority (${code})`;
+  if (message.includes("--use-system-ca"))
+    return `its certificate has another authority (${code}). Check that tls.ca, or ca in the config file, is this cluster's authority.pem`;
   // OpenSSL's messages are long, and its codes say the same.
   return code.startsWith("ERR_SSL") || message === "" ? code : message;
 }
@@ -62,7 +66,7 @@ async function handshake(socket: TLSSocket): Promise<void> {
     await once(socket, "secureConnect");
   } catch (error) {
     const { code = "" } = error as NodeJS.ErrnoException;
-    throw NO_TLS_CODES.test(code) ? new NoTlsError(`the port does not answer in TLS (${code})`) : error;
+    throw NO_TLS_CODES.test(code) ? new NoTlsError(`the port does not answer in TLS (${code}). ${CHECK_PORT}`) : error;
   }
 }
 
@@ -111,7 +115,9 @@ async function open(
     return connection;
   } catch (error) {
     socket.destroy();
-    throw error;
+    const { cause, message, code } = error as NodeJS.ErrnoException;
+    const isForeign = cause instanceof MalformedError || message === NO_GREETING || code === "ECONNRESET";
+    throw isForeign && connection.isPlain ? new Error(NO_PLAINTEXT) : error;
   } finally {
     clearTimeout(timer);
     socket.off("lookup", onLookup);

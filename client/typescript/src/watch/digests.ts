@@ -1,6 +1,7 @@
 // What a watch remembers of each key, and the saved form of that: a msgpack map from keys to digests, the same in all clients.
 
 import { decodeMulti, encode } from "@msgpack/msgpack";
+import { toKey } from "../arguments.ts";
 import { ArgumentError } from "../errors.ts";
 import * as read from "../wire/read.ts";
 
@@ -36,8 +37,9 @@ export function encodeDigests(digests: Digests): Buffer {
 }
 
 /** Returns the entries of the keys that begin with the prefix. */
-export function decodeDigests(state: Buffer, prefix: Buffer): Digests {
+export function decodeDigests(given: Uint8Array, prefix: Buffer): Digests {
   try {
+    const state = Buffer.from(given.buffer, given.byteOffset, given.byteLength);
     const first = state.readUInt8(0);
     const sizeBytes = first === MAP_32 ? 4 : first === MAP_16 ? 2 : 0;
     if (sizeBytes === 0 && (first & 0xf0) !== FIXMAP) throw new read.MalformedError("expected a map");
@@ -46,7 +48,7 @@ export function decodeDigests(state: Buffer, prefix: Buffer): Digests {
     if (items.length !== 2 * size) throw new read.MalformedError("expected all entries");
     const digests: Digests = new Map();
     for (let at = 0; at < items.length; at += 2) {
-      const [key, digest] = [read.bytes(items[at]), read.bytes16(items[at + 1])];
+      const [key, digest] = [toKey(read.bytes(items[at])), read.bytes16(items[at + 1])];
       if (prefix.equals(key.subarray(0, prefix.length))) note(digests, textOf(key), digestOf(digest));
     }
     return digests;

@@ -5,7 +5,7 @@
 import { toOptions } from "../arguments.ts";
 import { toCrdt } from "../crdt.ts";
 import { KvorumError } from "../errors.ts";
-import { errorOf, failureOf } from "../failures.ts";
+import { advised, errorOf, failureOf } from "../failures.ts";
 import { inlined } from "../large/download.ts";
 import { EMPTY, toVersion } from "../results.ts";
 import { orError, sleep } from "../waiting.ts";
@@ -26,6 +26,13 @@ function takeFrom(queue: Set<KeyText>, most: number): KeyText[] {
   const keys = queue.values().take(most).toArray();
   for (const key of keys) queue.delete(key);
   return keys;
+}
+
+function largeValue(key: Buffer): unknown {
+  return advised(
+    errorOf({ kind: "LargeValue" }),
+    `Pass the key ${JSON.stringify(key.toString())} and one of the event's versions to download().`,
+  );
 }
 
 export class Reader {
@@ -112,7 +119,7 @@ export class Reader {
         isDeleted: versions.length === 0 && crdt === null,
         versions,
         get values() {
-          if (versions.some(({ manifest }) => manifest)) throw errorOf({ kind: "LargeValue" });
+          if (versions.some(({ manifest }) => manifest)) throw largeValue(location.key);
           return versions.map(({ value }) => value);
         },
         crdt,

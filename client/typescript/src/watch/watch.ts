@@ -1,9 +1,9 @@
 // The application's side of a watch.
 
-import { toBuffer, toPrefix } from "../arguments.ts";
+import { toPrefix } from "../arguments.ts";
 import type { Cluster } from "../cluster/cluster.ts";
 import type { Crdt } from "../crdt.ts";
-import { AbortError, ClosedError, type KvorumError } from "../errors.ts";
+import { AbortError, ArgumentError, ClosedError, type KvorumError } from "../errors.ts";
 import type { WatchOptions } from "../options.ts";
 import type { Version } from "../results.ts";
 import { orError } from "../waiting.ts";
@@ -36,11 +36,12 @@ export class Watch implements AsyncIterable<WatchEvent>, AsyncDisposable {
   readonly #signal: AbortSignal | undefined;
   #running: Promise<unknown> | undefined;
   #failure: Error | undefined;
+  #wasLeft = false;
 
   /** @internal */
   constructor(cluster: Cluster, bucket: string, { prefix, state, signal }: WatchOptions) {
     const start = toPrefix(prefix, "prefix");
-    this.#delivered = state === undefined ? new Map() : decodeDigests(toBuffer(state, "state"), start);
+    this.#delivered = state === undefined ? new Map() : decodeDigests(state, start);
     this.#signal = signal;
     const ended = AbortSignal.any([this.#stop.signal, cluster.closed, ...(signal ? [signal] : [])]);
     this.#feed = new Feed(cluster, bucket, start, new Map(this.#delivered), ended);
@@ -55,6 +56,7 @@ export class Watch implements AsyncIterable<WatchEvent>, AsyncDisposable {
     try {
       for (let event; (event = await this.#next(false));) yield event;
     } finally {
+      this.#wasLeft ||= !this.#feed.signal.aborted;
       await this.close();
     }
   }
@@ -90,6 +92,7 @@ export class Watch implements AsyncIterable<WatchEvent>, AsyncDisposable {
   }
 
   async #next(isBacklogOnly: boolean): Promise<WatchEvent | undefined> {
+    if (this.#wasLeft) throw new ArgumentError("Leaving a loop over this watch has closed it. Start another watch with its state().");
     const feed = this.#feed;
     const isOver = () => isBacklogOnly && !(feed.events[0]?.isBacklog ?? !feed.isCaughtUp);
     if (!feed.signal.aborted) this.#running ??= this.#run();
