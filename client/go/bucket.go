@@ -157,7 +157,10 @@ func (b *Bucket) Stat(ctx context.Context, key string, options ...Option) (ReadR
 }
 
 // Delete deletes the values that the key's coordinator holds, or those named by [Replacing] or [IfRevision]. A concurrent put survives.
-// It fails with [ErrNotFound] if there is nothing to delete.
+//
+// It fails with [ErrNotFound] if the key has no value, with two exceptions. In a bucket with versioning it adds a delete marker even
+// then. With [Replacing] outside a consensus bucket, it succeeds even if the values read are gone.
+// An empty causal context names no value, so that delete always fails with ErrNotFound.
 func (b *Bucket) Delete(ctx context.Context, key string, options ...Option) (WriteResult, error) {
 	s, err := b.prepare(forDelete, key, options)
 	request := &wire.DeleteRequest{Bucket: b.name, Key: key, Replaces: s.replaces, Options: s.request}
@@ -171,11 +174,16 @@ func (b *Bucket) Delete(ctx context.Context, key string, options ...Option) (Wri
 // prepare checks the arguments of a call on one key.
 func (b *Bucket) prepare(kind scope, key string, options []Option) (settings, error) {
 	s, err := newSettings(kind, options)
-	return s, cmp.Or(b.nameError, checkKey(key), err)
+	return s, cmp.Or(checkKey(key), b.nameError, err)
 }
 
+var errEmptyKey = invalid("a key has 1 to 4,096 bytes, and this one has 0")
+
 func checkKey(key string) error {
-	if len(key) == 0 || len(key) > wire.KeyBytes {
+	if key == "" {
+		return errEmptyKey
+	}
+	if len(key) > wire.KeyBytes {
 		return invalid("a key has 1 to 4,096 bytes, and this one has %d", len(key))
 	}
 	return nil

@@ -20,33 +20,37 @@ func TestBadInputIsExplainedAndNotSent(t *testing.T) {
 	relay, client := startRelay(t)
 	ctx, bucket := t.Context(), client.Bucket("default")
 	for advice, err := range map[string]error{
-		"this one has 0":            errorOf(bucket.Put(ctx, "", nil)),
-		"this one has 4097":         errorOf(bucket.Get(ctx, strings.Repeat("k", 4097))),
-		"a bucket's name":           errorOf(client.Bucket("Carts").Delete(ctx, "k")),
-		"WithTTL does not apply":    errorOf(bucket.Get(ctx, "k", WithTTL(time.Hour))),
-		"IfAbsent does not apply":   errorOf(bucket.Update(ctx, "k", nil, IfAbsent())),
-		"only one of":               errorOf(bucket.Put(ctx, "k", nil, AsSibling(), IfAbsent())),
-		"must not be negative":      errorOf(bucket.Put(ctx, "k", nil, WithTTL(-1))),
-		"is 60ns, but must be 0 or": errorOf(bucket.Put(ctx, "k", nil, WithTTL(60))),
-		"item 0: the time to live":  errorOf(bucket.PutBatch(ctx, []BatchItem{{Key: "k", Options: []Option{WithTTL(60)}}})),
-		"is 3.6µs, but must be 0":   errorOf(client.CreateBucket(ctx, "b", BucketSettings{TTL: 3600})),
-		"of a lease is 30ns":        errorOf(bucket.Acquire(ctx, "k", WithTTL(30))),
-		"must be UTF-8":             errorOf(bucket.Put(ctx, "k", nil, WithTags(map[string]string{"a": "\xff"}))),
-		"id is zero":                errorOf(bucket.Put(ctx, "k", nil, WithOperation(OperationID{}))),
-		"from 1ms to 1m":            errorOf(bucket.Get(ctx, "k", WithTimeout(10))),
-		"the change is empty":       errorOf(bucket.Apply(ctx, "k", Fields(Field("f", Change{})))),
-		"item 1: a key has":         errorOf(bucket.GetBatch(ctx, []string{"k", ""})),
-		"at least one item":         errorOf(bucket.GetBatch(ctx, nil)),
-		"reader is nil":             errorOf(bucket.Upload(ctx, "k", nil)),
-		"reversed":                  errorOf(bucket.Open(ctx, "k", WithRange(2, 1))),
-		"Watch.State":               errorOf(bucket.Watch("", []byte("{}"))),
-		"at least 1s":               errorOf(bucket.Acquire(ctx, "k", WithTTL(time.Millisecond))),
-		"N must be from 1 to 5":     errorOf(client.CreateBucket(ctx, "b", BucketSettings{N: 6})),
-		"only empty texts":          errorOf(Connect(ctx, Config{Endpoints: []string{""}})),
-		"not an access token":       errorOf(Connect(ctx, Config{Endpoints: []string{relay.address}, Token: "secret"})),
-		"Config.CertificateFile":    errorOf(Connect(ctx, Config{Endpoints: []string{relay.address}, KeyFile: "client.key"})),
-		"Config.KeyFile":            errorOf(Connect(ctx, Config{Endpoints: []string{relay.address}, CertificateFile: "c.pem"})),
-		"Config.CAFile":             errorOf(Connect(ctx, Config{Endpoints: []string{relay.address}, RevokedFile: "r.pem"})),
+		"this one has 0":               errorOf(bucket.Put(ctx, "", nil)),
+		"this one has 4097":            errorOf(bucket.Get(ctx, strings.Repeat("k", 4097))),
+		"a bucket's name":              errorOf(client.Bucket("Carts").Delete(ctx, "k")),
+		"WithTTL does not apply":       errorOf(bucket.Get(ctx, "k", WithTTL(time.Hour))),
+		"IfAbsent does not apply":      errorOf(bucket.Update(ctx, "k", nil, IfAbsent())),
+		"only one of":                  errorOf(bucket.Put(ctx, "k", nil, AsSibling(), IfAbsent())),
+		"must not be negative":         errorOf(bucket.Put(ctx, "k", nil, WithTTL(-1))),
+		"is 60ns, but must be 0 or":    errorOf(bucket.Put(ctx, "k", nil, WithTTL(60))),
+		"item 0: the time to live":     errorOf(bucket.PutBatch(ctx, []BatchItem{{Key: "k", Options: []Option{WithTTL(60)}}})),
+		"is 3.6µs, but must be 0":      errorOf(client.CreateBucket(ctx, "b", BucketSettings{TTL: 3600})),
+		"of a lease is 30ns":           errorOf(bucket.Acquire(ctx, "k", WithTTL(30))),
+		`put "" in bucket "default": `: errorOf(bucket.Put(ctx, "", nil)),
+		`get "k" in bucket "": `:       errorOf(client.Bucket("").Get(ctx, "k")),
+		`create bucket "": `:           errorOf(client.CreateBucket(ctx, "", BucketSettings{})),
+		"maps cannot be nested":        errorOf(bucket.Apply(ctx, "k", Fields(Field("f", Fields(Field("g", Increment(1))))))),
+		"must be UTF-8":                errorOf(bucket.Put(ctx, "k", nil, WithTags(map[string]string{"a": "\xff"}))),
+		"id is zero":                   errorOf(bucket.Put(ctx, "k", nil, WithOperation(OperationID{}))),
+		"from 1ms to 1m":               errorOf(bucket.Get(ctx, "k", WithTimeout(10))),
+		"the change is empty":          errorOf(bucket.Apply(ctx, "k", Fields(Field("f", Change{})))),
+		"item 1: a key has":            errorOf(bucket.GetBatch(ctx, []string{"k", ""})),
+		"at least one item":            errorOf(bucket.GetBatch(ctx, nil)),
+		"reader is nil":                errorOf(bucket.Upload(ctx, "k", nil)),
+		"reversed":                     errorOf(bucket.Open(ctx, "k", WithRange(2, 1))),
+		"Watch.State":                  errorOf(bucket.Watch("", []byte("{}"))),
+		"at least 1s":                  errorOf(bucket.Acquire(ctx, "k", WithTTL(time.Millisecond))),
+		"N must be from 1 to 5":        errorOf(client.CreateBucket(ctx, "b", BucketSettings{N: 6})),
+		"only empty texts":             errorOf(Connect(ctx, Config{Endpoints: []string{""}})),
+		"not an access token":          errorOf(Connect(ctx, Config{Endpoints: []string{relay.address}, Token: "secret"})),
+		"Config.CertificateFile":       errorOf(Connect(ctx, Config{Endpoints: []string{relay.address}, KeyFile: "client.key"})),
+		"Config.KeyFile":               errorOf(Connect(ctx, Config{Endpoints: []string{relay.address}, CertificateFile: "c.pem"})),
+		"Config.CAFile":                errorOf(Connect(ctx, Config{Endpoints: []string{relay.address}, RevokedFile: "r.pem"})),
 	} {
 		if expectError(t, err, ErrInvalidArgument); !strings.Contains(err.Error(), advice) {
 			t.Errorf("%q does not say %q", err, advice)
@@ -146,7 +150,8 @@ func TestABatchOverOneFrameIsRefusedAndTheConnectionSurvives(t *testing.T) {
 	t.Parallel()
 	_, client := startRelay(t)
 	items := slices.Repeat([]BatchItem{{Key: "k", Value: make([]byte, wire.ValueBytes)}}, 17)
-	expectError(t, errorOf(client.Bucket("default").PutBatch(t.Context(), items)), ErrTooLarge)
+	expectText(t, expectError(t, errorOf(client.Bucket("default").PutBatch(t.Context(), items)), ErrTooLarge), "bytes in the request")
+	expectText(t, errorOf(client.Bucket("default").GetBatch(t.Context(), make([]string, 2000))), "2000 items in the batch")
 	must(client.Bucket("default").Get(t.Context(), "k"))
 }
 
@@ -230,5 +235,35 @@ func TestAnUncertainUpdateAdvisesAReadAndARefusedRetryKeepsTheDoubt(t *testing.T
 		if expectError(t, err, ErrInvalidArgument, ErrOutcomeUnknown).Operation != (OperationID{}) {
 			t.Errorf("%q offers an id that no attempt has had", err)
 		}
+	}
+}
+
+func TestAWriteAgainstTheRuleIsToldWhatTheBucketTakes(t *testing.T) {
+	t.Parallel()
+	ctx, client := t.Context(), connect(t)
+	for advice, err := range map[string]error{
+		"rule counter takes only":   errorOf(client.Bucket("counters").Put(ctx, "k", nil)),
+		"Increment or Decrement":    errorOf(client.Bucket("counters").Apply(ctx, "k", Add("a"))),
+		"rule siblings takes Put":   errorOf(client.Bucket("default").Apply(ctx, "k", Increment(1))),
+		"Add or Remove, and no TTL": errorOf(client.CreateBucket(ctx, "expiring", BucketSettings{Rule: RuleSet, TTL: time.Hour})),
+	} {
+		expectText(t, expectError(t, err, ErrInvalidArgument), advice)
+	}
+}
+
+func TestADeleteOfNothingIsAsDocumented(t *testing.T) {
+	t.Parallel()
+	ctx, client, key := t.Context(), connect(t), newKey(t)
+	plain, versioned := client.Bucket("default"), client.Bucket("histories")
+	expectNoMatch(t, expectError(t, errorOf(plain.Delete(ctx, key)), ErrNotFound), ErrInvalidArgument)
+	written := must(plain.Put(ctx, key, nil))
+	expectError(t, errorOf(plain.Delete(ctx, key, Replacing(nil))), ErrNotFound)
+	for range 2 {
+		must(plain.Delete(ctx, key, Replacing(written.Context)))
+	}
+	expectError(t, errorOf(versioned.Delete(ctx, key, Replacing(nil))), ErrNotFound)
+	must(versioned.Delete(ctx, key))
+	if versions := must(versioned.Versions(ctx, key)); len(versions) != 1 || !versions[0].IsMarker {
+		t.Errorf("the versions are %+v", versions)
 	}
 }

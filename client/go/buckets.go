@@ -3,6 +3,7 @@ package kvorum
 import (
 	"cmp"
 	"context"
+	"fmt"
 	"math"
 	"regexp"
 	"time"
@@ -30,6 +31,19 @@ const (
 	// RuleConsensus makes each key a linearizable register, with conditions, versions and leases.
 	RuleConsensus Rule = 7
 )
+
+var ruleNames = map[Rule]string{
+	RuleSiblings:  "siblings",
+	RuleCounter:   "counter",
+	RuleSet:       "set",
+	RuleMap:       "map",
+	RuleLossyLWW:  "lossy-lww",
+	RuleRegister:  "register",
+	RuleConsensus: "consensus",
+}
+
+// String returns the rule's name as kv has it, such as "lossy-lww".
+func (r Rule) String() string { return cmp.Or(ruleNames[r], fmt.Sprintf("Rule(%d)", int(r))) }
 
 // BucketSettings are the settings of a bucket. The zero value of each field is its default.
 type BucketSettings struct {
@@ -62,12 +76,13 @@ func checkBucketName(name string) error {
 //
 // After [ErrOutcomeUnknown], call it again. It then returns ErrBucketExists if the first call was applied.
 func (c *Client) CreateBucket(ctx context.Context, name string, settings BucketSettings) (BucketSettings, error) {
+	about := subject{op: "create", bucket: name, isWrite: true, rule: cmp.Or(settings.Rule, RuleSiblings)}
 	encoded, err := settings.encode()
 	if err = cmp.Or(checkBucketName(name), err); err == nil {
 		settings, err = askBucket(ctx, c.cluster, &wire.BucketCreateRequest{Bucket: wire.Bucket{Name: name, Settings: encoded}})
 	}
 	if err != nil {
-		return BucketSettings{}, newError(subject{op: "create", bucket: name, isWrite: true}, c.cluster, err)
+		return BucketSettings{}, newError(about, c.cluster, err)
 	}
 	return settings, nil
 }

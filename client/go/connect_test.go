@@ -27,7 +27,7 @@ func TestASecureNodeExplainsWhatAClientLacks(t *testing.T) {
 	config := Config{Endpoints: []string{"tls://" + address}, CAFile: findFile(folder, "ca"), Token: token, Timeout: patience}
 	client := must(Connect(t.Context(), config))
 	defer client.Close()
-	expectText(t, errorOf(client.Bucket("default").Put(t.Context(), "k", nil)), "right write on the bucket default")
+	expectText(t, errorOf(client.Bucket("default").Put(t.Context(), "k", nil)), "right write on the bucket default, or on a prefix")
 
 	foreign := filepath.Join(t.TempDir(), "cluster")
 	runProgram(t, exec.Command(os.Getenv("KV"), "cluster", "init", "--node=n1=127.0.0.1:1", "--partitions=64", "--out="+foreign))

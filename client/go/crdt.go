@@ -3,6 +3,7 @@ package kvorum
 import (
 	"cmp"
 	"context"
+	"errors"
 	"math"
 	"strconv"
 
@@ -134,10 +135,18 @@ type FieldChange struct {
 // Field names the field that a change applies to. The change determines the type of a new field.
 func Field(name string, change Change) FieldChange { return FieldChange{name, change} }
 
-// Fields changes 1 to 1,024 fields of a map atomically. Each may appear once.
+var errNestedMap error = &refusedLocally{
+	code: ErrInvalidArgument, detail: int(wire.ArgumentRule),
+	cause: errors.New("maps cannot be nested: a field is a counter, a set or a register"),
+}
+
+// Fields changes 1 to 1,024 fields of a map atomically. Each may appear once. Maps cannot be nested.
 func Fields(fields ...FieldChange) Change {
 	operation, err := &wire.FieldsOperation{}, checkItems(len(fields))
 	for _, field := range fields {
+		if _, isMap := field.change.operation.(*wire.FieldsOperation); isMap {
+			err = cmp.Or(err, errNestedMap)
+		}
 		err = cmp.Or(err, field.change.check())
 		operation.Changes = append(operation.Changes, wire.FieldChange{Name: []byte(field.name), Change: field.change.operation})
 	}

@@ -41,6 +41,7 @@ type Error struct {
 	Operation OperationID
 
 	// Code is the code of a node's error, or of an argument that the client has refused. It may be 0, or from a later version.
+	// A delete of nothing has the protocol's code [ErrInvalidArgument], but matches only [ErrNotFound].
 	Code Code
 	// Refusal is the code of the last attempt, if Code is [ErrEarlierAttemptUnknown].
 	Refusal Code
@@ -54,15 +55,19 @@ type Error struct {
 
 	explanation string
 	isWrite     bool
+	// The text shows an empty bucket or key if that is what the call was given.
+	hasBucket, hasKey bool
+	// rule is that of the bucket, or 0 if it is unknown.
+	rule Rule
 }
 
 func (e *Error) Error() string {
 	var text strings.Builder
 	text.WriteString("kvorum: " + e.Op)
-	if e.Key != "" {
+	if e.Key != "" || e.hasKey {
 		fmt.Fprintf(&text, " %.100q in", e.Key)
 	}
-	if e.Bucket != "" {
+	if e.Bucket != "" || e.hasBucket {
 		fmt.Fprintf(&text, " bucket %.100q", e.Bucket)
 	}
 	if e.explanation != "" {
@@ -89,11 +94,14 @@ func (e *Error) Unwrap() error { return e.Err }
 
 // Is makes errors.Is match the error's [Code], and the context.Cause of a context that has ended the call.
 func (e *Error) Is(target error) bool {
+	isNothingToDelete := e.Code == ErrInvalidArgument && e.Detail == int(wire.ArgumentNothingToDelete)
 	switch target {
 	case ErrOutcomeUnknown:
 		return e.MaybeApplied
 	case ErrNotFound:
-		return e.Code == ErrNoSuchVersion || e.Code == ErrInvalidArgument && e.Detail == int(wire.ArgumentNothingToDelete)
+		return e.Code == ErrNoSuchVersion || isNothingToDelete
+	case ErrInvalidArgument:
+		return e.Code == ErrInvalidArgument && !isNothingToDelete
 	case ErrSiblings, ErrLeaseHeld, ErrUnreachable:
 		// Like the codes, these describe this call. The context's cause may be the error of another one.
 		return false
@@ -114,18 +122,26 @@ type subject struct {
 	isWrite         bool
 	// options are those of a write that has an operation id.
 	options *wire.Options
+	// rule is set for a bucket that is being created.
+	rule Rule
 }
 
 // newError makes the public error from an internal one. The cluster may be nil.
 func newError(about subject, c *cluster.Cluster, err error) *Error {
-	e := &Error{Op: about.op, Bucket: about.bucket, Key: about.key, Err: err, isWrite: about.isWrite}
+	e := &Error{Op: about.op, Bucket: about.bucket, Key: about.key, Err: err, isWrite: about.isWrite, rule: about.rule}
+	// Only the calls on a bucket have a cluster.
+	if e.hasBucket, e.hasKey = c != nil, err == errEmptyKey; e.hasBucket && e.rule == 0 {
+		if known := c.Topology().Bucket(about.bucket); known != nil {
+			e.rule = Rule(known.Rule)
+		}
+	}
 	if about.options != nil {
 		// A retry that has failed in the client says nothing about the earlier attempts.
 		e.Operation, e.MaybeApplied = about.options.Operation, about.options.Retry
 	}
 	switch failure := err.(type) {
 	case *refusedLocally:
-		if e.Code, e.Err = failure.code, failure.cause; failure.refusal != nil {
+		if e.Code, e.Detail, e.Err = failure.code, failure.detail, failure.cause; failure.refusal != nil {
 			e.explanation = e.explain(failure.refusal, c)
 		}
 	case *cluster.Failure:
@@ -139,9 +155,10 @@ func newError(about subject, c *cluster.Cluster, err error) *Error {
 	return e
 }
 
-// refusedLocally is an argument that the client refuses without asking a node. It has a refusal or a cause.
+// refusedLocally is an argument that the client refuses without asking a node. It has a refusal, a cause, or both.
 type refusedLocally struct {
 	code    Code
+	detail  int
 	refusal wire.Error
 	cause   error
 }

@@ -3,6 +3,7 @@ package kvorum
 import (
 	"cmp"
 	"fmt"
+	"slices"
 	"strings"
 
 	"kvorum.internal/kvorum.git/client/go/internal/cluster"
@@ -19,7 +20,7 @@ var argumentTexts = map[wire.Argument]string{
 	wire.ArgumentUnknownRequest:    "the node does not know this request: upgrade it",
 	wire.ArgumentExpired:           "the expiry is in the past",
 	wire.ArgumentStrictWriteQuorum: "a strict write cannot use less than the bucket's W",
-	wire.ArgumentRule:              "the bucket's merge rule does not allow this: change a CRDT with Apply, and other values with Put",
+	wire.ArgumentRule:              "the bucket's merge rule does not allow this: see Bucket.Settings",
 	wire.ArgumentFieldKind:         "the map has a field of this name with another type",
 	wire.ArgumentField:             "a field's name is empty, or appears twice in one change",
 	wire.ArgumentAmount:            "the counter would overflow a signed 64-bit integer",
@@ -32,9 +33,20 @@ var argumentTexts = map[wire.Argument]string{
 	wire.ArgumentVersioning:        "versions need a bucket with the rule consensus",
 }
 
+// ruleWrites says how the keys under each rule are written.
+var ruleWrites = map[Rule]string{
+	RuleSiblings:  "Put, and not Apply",
+	RuleLossyLWW:  "Put, and not Apply",
+	RuleConsensus: "Put, and not Apply",
+	RuleCounter:   "only Apply with Increment or Decrement, and no TTL",
+	RuleSet:       "only Apply with Add or Remove, and no TTL",
+	RuleRegister:  "only Apply with Assign, and no TTL",
+	RuleMap:       "only Apply with Fields, and no TTL",
+}
+
 var limitUnits = map[wire.Limit]string{
 	wire.LimitValue:     "bytes in the value",
-	wire.LimitBatch:     "items or bytes in the batch",
+	wire.LimitBatch:     "bytes in the request",
 	wire.LimitPage:      "keys on a page",
 	wire.LimitAnswer:    "bytes in the answer",
 	wire.LimitBuckets:   "buckets",
@@ -84,10 +96,13 @@ func (e *Error) explain(refusal wire.Error, c *cluster.Cluster) string {
 		e.Detail = int(r.Reason)
 	case *wire.InvalidArgumentError:
 		e.Detail = int(r.Argument)
+		if writes, ok := ruleWrites[e.rule]; ok && r.Argument == wire.ArgumentRule {
+			return fmt.Sprintf("a bucket with the rule %v takes %s", e.rule, writes)
+		}
 		return cmp.Or(argumentTexts[r.Argument], fmt.Sprintf("%s: number %d in the protocol", text, e.Detail))
 	case *wire.TooLargeError:
 		e.Detail = int(r.What)
-		return fmt.Sprintf("%s: %d %s, and the limit is %d", text, r.Size, cmp.Or(limitUnits[r.What], "units"), r.Limit)
+		return fmt.Sprintf("%s: %d %s, and the limit is %d", text, r.Size, unitOf(r), r.Limit)
 	case *wire.UnauthenticatedError:
 		e.Detail = int(r.Reason)
 		return text + ": " + cmp.Or(accessTexts[r.Reason], fmt.Sprintf("reason %d", e.Detail))
@@ -104,6 +119,14 @@ func (e *Error) explain(refusal wire.Error, c *cluster.Cluster) string {
 		return fmt.Sprintf("%s: the key is at revision %d", text, r.Revision)
 	}
 	return text
+}
+
+func unitOf(refusal *wire.TooLargeError) string {
+	// The protocol has one number for both limits of a batch.
+	if refusal.What == wire.LimitBatch && refusal.Limit <= wire.BatchItems {
+		return "items in the batch"
+	}
+	return cmp.Or(limitUnits[refusal.What], "units")
 }
 
 func explainCauses(causes []wire.OwnerFailure, c *cluster.Cluster) string {
@@ -129,5 +152,9 @@ func explainNeeded(needed wire.Needed) string {
 			names = append(names, name)
 		}
 	}
-	return fmt.Sprintf(": it needs the right %s on the bucket %s", strings.Join(names, " and "), rights.Bucket)
+	text := fmt.Sprintf(": it needs the right %s on the bucket %s", strings.Join(names, " and "), rights.Bucket)
+	if !slices.Contains(names, "admin") {
+		text += ", or on a prefix that covers the key or the whole listing"
+	}
+	return text
 }
