@@ -2,6 +2,7 @@ package kvorum
 
 import (
 	"context"
+	"fmt"
 	"io"
 	"io/fs"
 	"sync"
@@ -58,6 +59,7 @@ func (b *Bucket) Open(ctx context.Context, key string, options ...Option) (*Read
 }
 
 // OpenValue is like [Bucket.Open] for a value that a get, a watch or [Bucket.GetVersion] has returned, such as one of several siblings.
+// It fails with [ErrNotFound] for a delete marker or the zero Value.
 func (b *Bucket) OpenValue(ctx context.Context, value Value, options ...Option) (*Reader, error) {
 	s, err := newSettings(forOpenValue, options)
 	key := ""
@@ -65,6 +67,8 @@ func (b *Bucket) OpenValue(ctx context.Context, value Value, options ...Option) 
 		key = value.large.Key
 	} else if int64(len(value.Bytes)) != value.Size {
 		err = value.withoutBytes()
+	} else if value.Size == 0 && !value.exists {
+		err = fmt.Errorf("%w: this is a delete marker, or the zero Value", ErrNotFound)
 	}
 	if err != nil {
 		return nil, b.readError("open", key, err)

@@ -184,3 +184,14 @@ func TestASpentStreamIsNotRetriedAsAnEmptyValue(t *testing.T) {
 	must(bucket.Upload(ctx, key, stream([]byte("new")), WithRetry(NewOperationID())))
 	expectValue(t, bucket, key, "new")
 }
+
+func TestOnlyAStoredValueOpensAsAnEmptyOne(t *testing.T) {
+	t.Parallel()
+	ctx, bucket, key := t.Context(), connect(t).Bucket("histories"), newKey(t)
+	must(bucket.Put(ctx, key, nil))
+	must(bucket.Delete(ctx, key))
+	versions := must(bucket.Versions(ctx, key))
+	expectError(t, errorOf(bucket.OpenValue(ctx, versions[0].Value)), ErrNotFound)
+	expectError(t, errorOf(bucket.OpenValue(ctx, Value{})), ErrNotFound)
+	must(bucket.OpenValue(ctx, versions[1].Value)).Close()
+}

@@ -26,6 +26,8 @@ type Value struct {
 	Tags             map[string]string
 
 	large *transfer.Large
+	// exists tells an empty value from a delete marker or the zero Value.
+	exists bool
 }
 
 // IsLarge reports whether the bytes must be read with [Bucket.OpenValue].
@@ -128,6 +130,7 @@ func newValue(bucket, key string, told *wire.Value) Value {
 		Written:  timeOf(told.About.WrittenMs),
 		Expires:  timeOf(told.ExpiresAtMs),
 		large:    transfer.Locate(bucket, key, told),
+		exists:   true,
 	}
 	if value.large != nil {
 		value.Size = value.large.Size()

@@ -26,6 +26,7 @@ func (b *Bucket) Versions(ctx context.Context, key string, options ...Option) ([
 	versions := make([]KeyVersion, len(told))
 	for index, version := range told {
 		versions[index] = KeyVersion{newValue(b.name, key, &version.Value), version.IsMarker, version.IsNull}
+		versions[index].exists = !version.IsMarker
 	}
 	return versions, nil
 }
