@@ -35,6 +35,8 @@ func TestBadInputIsExplainedAndNotSent(t *testing.T) {
 		`get "k" in bucket "": `:       errorOf(client.Bucket("").Get(ctx, "k")),
 		`create bucket "": `:           errorOf(client.CreateBucket(ctx, "", BucketSettings{})),
 		"maps cannot be nested":        errorOf(bucket.Apply(ctx, "k", Fields(Field("f", Fields(Field("g", Increment(1))))))),
+		"the state must be nil":        errorOf(bucket.Watch("", []byte{})),
+		"the complete bytes":           errorOf(bucket.Watch("", wire.EncodeWatchState(map[string][16]byte{"": {1}}))),
 		"must be UTF-8":                errorOf(bucket.Put(ctx, "k", nil, WithTags(map[string]string{"a": "\xff"}))),
 		"id is zero":                   errorOf(bucket.Put(ctx, "k", nil, WithOperation(OperationID{}))),
 		"from 1ms to 1m":               errorOf(bucket.Get(ctx, "k", WithTimeout(10))),

@@ -35,11 +35,18 @@ type Watch struct {
 
 // Watch prepares a watch of the keys that begin with the prefix. The state is nil, or what [Watch.State] has returned, however long ago
 // and in whichever language. The watch then skips the keys that are unchanged.
+//
+// A state does not record its bucket or cluster. With that of another one, the watch reports deletes of keys that this bucket never had.
 func (b *Bucket) Watch(prefix string, state []byte) (*Watch, error) {
 	digests, err := map[string]watch.Digest{}, error(nil)
-	if len(state) > 0 {
-		if digests, err = wire.DecodeWatchState(state); err != nil {
-			err = invalid("the state must be the complete bytes that Watch.State has returned")
+	// An empty state is a truncated file. A fresh start would never deliver the deletes since it was saved.
+	if state != nil {
+		digests, err = wire.DecodeWatchState(state)
+		for key := range digests {
+			err = cmp.Or(err, checkKey(key))
+		}
+		if err != nil {
+			err = invalid("the state must be nil, or the complete bytes that Watch.State has returned")
 		}
 	}
 	if err = cmp.Or(b.nameError, checkPrefix(prefix), err); err != nil {
