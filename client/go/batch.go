@@ -27,6 +27,7 @@ type Outcome[T any] struct {
 }
 
 // GetBatch reads 1 to 1,024 keys in one request, and returns their outcomes in order. The answer must fit in 16 MiB.
+// An empty batch is an error, and one invalid key refuses the whole batch.
 func (b *Bucket) GetBatch(ctx context.Context, keys []string, options ...Option) ([]Outcome[ReadResult], error) {
 	s, err := newSettings(forGet, options)
 	err = cmp.Or(b.nameError, err, checkCount(wire.LimitBatch, len(keys), wire.BatchItems))
@@ -59,7 +60,8 @@ func (b *Bucket) GetBatch(ctx context.Context, keys []string, options ...Option)
 }
 
 // PutBatch stores 1 to 1,024 values of up to 16 MiB in all, and returns their outcomes in order. A batch is no transaction: each item
-// succeeds or fails independently and in any order, so no key should appear twice.
+// succeeds or fails independently and in any order, so no key should appear twice. But an empty batch is an error, and one invalid
+// key or option refuses the whole batch before anything is sent.
 //
 // If the whole batch fails, repeat the same items in the same order with [WithRetry]. If an item fails, repeat it with [Bucket.Put] and the
 // id in its own error.

@@ -269,3 +269,13 @@ func TestADeleteOfNothingIsAsDocumented(t *testing.T) {
 		t.Errorf("the versions are %+v", versions)
 	}
 }
+
+func TestAConsensusBucketIgnoresRAndHasNoSiblings(t *testing.T) {
+	t.Parallel()
+	ctx, bucket, key := t.Context(), connect(t).Bucket("registers"), newKey(t)
+	must(bucket.Put(ctx, key, nil, AsSibling()))
+	expectError(t, errorOf(bucket.Put(ctx, key, nil, AsSibling())), ErrConditionFailed)
+	if !must(bucket.Get(ctx, key, WithR(1))).Exists() {
+		t.Error("the read has missed the write")
+	}
+}

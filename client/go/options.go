@@ -118,7 +118,7 @@ func WithTimeout(timeout time.Duration) Option {
 	return set("WithTimeout", forAll, func(s *settings) { s.timeout = timeout })
 }
 
-// WithR sets the read quorum. The default is the bucket's.
+// WithR sets the read quorum. The default is the bucket's. A consensus bucket ignores it, and always reads a majority.
 func WithR(r int) Option {
 	return set("WithR", forReads, func(s *settings) { s.request.R = wire.Some(quorum(r)) })
 }
@@ -179,6 +179,7 @@ func Replacing(seen CausalContext) Option {
 }
 
 // AsSibling makes a put replace nothing, so that its value becomes a sibling of the existing ones.
+// A consensus bucket has no siblings, so there it acts as [IfAbsent].
 func AsSibling() Option { return replacing("AsSibling", 0, wire.ReplacesNone) }
 
 // IfRevision makes a put or delete in a consensus bucket fail with [ErrConditionFailed] unless the key has this revision.
