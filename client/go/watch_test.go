@@ -5,7 +5,9 @@ import (
 	"errors"
 	"fmt"
 	"maps"
+	"slices"
 	"sync"
+	"sync/atomic"
 	"testing"
 	"time"
 
@@ -133,5 +135,57 @@ func TestAWatchEndsWithAPermanentErrorOrItsContext(t *testing.T) {
 		for _, last = range must(connect(t).Bucket("missing").Watch("", nil)).Events(ctx) {
 		}
 		expectError(t, last, want)
+	}
+}
+
+func TestAWatchScansTheCoveredPartitionsWhileOthersAreDown(t *testing.T) {
+	t.Parallel()
+	relay, client := startRelay(t)
+	ctx, cancel := context.WithTimeout(t.Context(), patience)
+	defer cancel()
+	bucket, prefix := client.Bucket("default"), newKey(t)
+	partitionOf := func(key string) uint32 {
+		place, _ := client.cluster.Topology().Place("default", key)
+		return place.Partition
+	}
+	covered, uncovered := prefix+"/covered", prefix+"/uncovered"
+	for partitionOf(uncovered) == partitionOf(covered) {
+		uncovered += "+"
+	}
+	var isHealed atomic.Bool
+	relay.play(func(e *exchange) {
+		switch list, isList := e.request.(*wire.ListDigestsRequest); {
+		case e.request.Tag() == wire.RequestRecentKeys:
+			e.answer(&wire.RecentResponse{})
+		case !isList || isHealed.Load():
+			e.pass()
+		case list.Partial:
+			e.answer(&wire.DigestsResponse{Uncovered: []uint32{partitionOf(uncovered)}})
+		default:
+			e.refuse(&wire.UncoveredError{})
+		}
+	})
+	// Both keys were deleted since this state was saved.
+	watch := must(bucket.Watch(prefix, wire.EncodeWatchState(map[string][16]byte{covered: {1}, uncovered: {1}})))
+	var deleted []string
+	for event, err := range watch.CatchUp(ctx) {
+		if deleted = append(deleted, must(event, err).Key); isHealed.Load() {
+			continue
+		}
+		eventually(t, func() error {
+			if !errors.Is(watch.Delay(), ErrUncovered) {
+				return errors.New("the watch does not report its delay")
+			}
+			return nil
+		})
+		for _, read := range relay.requests[*wire.BatchGetStateRequest]() {
+			if slices.Contains(read.Keys, uncovered) {
+				t.Error("a key of an uncovered partition was taken for missing")
+			}
+		}
+		isHealed.Store(true)
+	}
+	if !slices.Equal(deleted, []string{covered, uncovered}) {
+		t.Errorf("the events are %q", deleted)
 	}
 }
