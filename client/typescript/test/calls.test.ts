@@ -1,7 +1,8 @@
 // What a call reports when it is interrupted or refused, against a scripted node.
 
 import assert from "node:assert/strict";
-import { getEventListeners } from "node:events";
+import { getEventListeners, once } from "node:events";
+import { Readable } from "node:stream";
 import { test } from "node:test";
 import { inspect } from "node:util";
 import { dial } from "../src/transport/dial.ts";
@@ -264,4 +265,19 @@ test("a download and a listing keep their own copy of the caller's bytes", async
   await download.toArray();
   for await (const _ of client.bucket().pages({ prefix })) prefix.fill("x");
   assert.equal(node.received.map(({ fields }) => String(fields[1])).join(), "k,k,k");
+});
+
+test("a watch that waits for an event ends through its iterator, and with a stream that is made of it", async () => {
+  await using node = await FakeNode.start(() => {});
+  await using client = await connect(node.endpoint);
+  for (const events of [client.bucket().watch()[Symbol.asyncIterator](), client.bucket().watch().catchUp()]) {
+    const waiting = events.next();
+    await events.return?.();
+    assert.equal((await waiting).done, true);
+  }
+  const watch = client.bucket().watch();
+  const stream = Readable.from(watch);
+  stream.read();
+  await once(stream.destroy(), "close");
+  await assert.rejects(Array.fromAsync(watch), /has closed it/);
 });

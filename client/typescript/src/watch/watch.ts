@@ -28,6 +28,12 @@ export interface WatchEvent {
   context: Buffer;
 }
 
+/** One iteration over a watch. */
+interface Loop {
+  isBacklogOnly: boolean;
+  isLeft: boolean;
+}
+
 /** An endless sequence of events. It starts with the first iteration, and leaving a `for await` loop over it closes it. */
 export class Watch implements AsyncIterable<WatchEvent>, AsyncDisposable {
   readonly #feed: Feed;
@@ -52,18 +58,13 @@ export class Watch implements AsyncIterable<WatchEvent>, AsyncDisposable {
     return this.#feed.delays.values().next().value;
   }
 
-  async *[Symbol.asyncIterator](): AsyncGenerator<WatchEvent, void> {
-    try {
-      for (let event; (event = await this.#next(false));) yield event;
-    } finally {
-      this.#wasLeft ||= !this.#feed.signal.aborted;
-      await this.close();
-    }
+  [Symbol.asyncIterator](): AsyncIterableIterator<WatchEvent, void> {
+    return this.#iterate({ isBacklogOnly: false, isLeft: false });
   }
 
   /** Yields events until all changes from before the start of the watch are delivered. The watch stays open. */
-  async *catchUp(): AsyncGenerator<WatchEvent, void> {
-    for (let event; (event = await this.#next(true));) yield event;
+  catchUp(): AsyncIterableIterator<WatchEvent, void> {
+    return this.#iterate({ isBacklogOnly: true, isLeft: false });
   }
 
   /** The state after the events yielded so far, from which any client can resume. Save it only after handling those events. */
@@ -91,10 +92,36 @@ export class Watch implements AsyncIterable<WatchEvent>, AsyncDisposable {
     }
   }
 
-  async #next(isBacklogOnly: boolean): Promise<WatchEvent | undefined> {
+  /** A generator alone would queue `return` behind a `next` that waits for an event, perhaps for ever. */
+  #iterate(loop: Loop): AsyncIterableIterator<WatchEvent, void> {
+    const events = this.#events(loop);
+    const iterator = {
+      [Symbol.asyncIterator]: (): AsyncIterableIterator<WatchEvent, void> => iterator,
+      next: () => events.next(),
+      return: () => {
+        loop.isLeft = true;
+        this.#feed.notify();
+        return events.return();
+      },
+    };
+    return iterator;
+  }
+
+  async *#events(loop: Loop): AsyncGenerator<WatchEvent, void> {
+    try {
+      for (let event; (event = await this.#next(loop));) yield event;
+    } finally {
+      if (!loop.isBacklogOnly) {
+        this.#wasLeft ||= !this.#feed.signal.aborted;
+        await this.close();
+      }
+    }
+  }
+
+  async #next(loop: Loop): Promise<WatchEvent | undefined> {
     if (this.#wasLeft) throw new ArgumentError("Leaving a loop over this watch has closed it. Start another watch with its state().");
     const feed = this.#feed;
-    const isOver = () => isBacklogOnly && !(feed.events[0]?.isBacklog ?? !feed.isCaughtUp);
+    const isOver = () => loop.isLeft || (loop.isBacklogOnly && !(feed.events[0]?.isBacklog ?? !feed.isCaughtUp));
     if (!feed.signal.aborted) this.#running ??= this.#run();
     while (feed.events.length === 0 && !feed.signal.aborted && !isOver()) {
       feed.notify();
