@@ -95,7 +95,7 @@ func (r *Reader) Size() int64 { return r.size }
 // Read implements [io.Reader].
 func (r *Reader) Read(buffer []byte) (int, error) {
 	r.mutex.Lock()
-	defer r.mutex.Unlock()
+	defer r.unlock()
 	if err := r.fill(); err != nil {
 		return 0, err
 	}
@@ -105,9 +105,10 @@ func (r *Reader) Read(buffer []byte) (int, error) {
 }
 
 // WriteTo implements [io.WriterTo], which saves io.Copy a copy. It returns the writer's errors as they are.
+// Read and Seek wait until it has returned.
 func (r *Reader) WriteTo(writer io.Writer) (written int64, err error) {
 	r.mutex.Lock()
-	defer r.mutex.Unlock()
+	defer r.unlock()
 	for {
 		if err := r.fill(); err == io.EOF {
 			return written, nil
@@ -171,7 +172,7 @@ func (r *Reader) ReadAt(buffer []byte, offset int64) (count int, err error) {
 // Seek implements [io.Seeker]. It sends no request.
 func (r *Reader) Seek(offset int64, whence int) (int64, error) {
 	r.mutex.Lock()
-	defer r.mutex.Unlock()
+	defer r.unlock()
 	base, isKnown := map[int]int64{io.SeekStart: 0, io.SeekCurrent: r.position, io.SeekEnd: r.size}[whence]
 	target := base + offset
 	if !isKnown || target < 0 {
@@ -189,13 +190,25 @@ func (r *Reader) Seek(offset int64, whence int) (int64, error) {
 }
 
 // Close cancels the requests in flight, and frees the buffers. It always returns nil. Later reads fail with fs.ErrClosed.
+// It does not wait for a call in progress, such as a copy to a writer that has stalled.
 func (r *Reader) Close() error {
 	r.isClosed.Store(true)
 	r.cancel()
-	r.mutex.Lock()
-	defer r.mutex.Unlock()
-	r.stopDownload()
+	r.freeIfClosed()
 	return nil
+}
+
+func (r *Reader) unlock() {
+	r.mutex.Unlock()
+	r.freeIfClosed()
+}
+
+// freeIfClosed leaves the buffers to the call that holds the mutex, if there is one: its writer may be using them, for any time.
+func (r *Reader) freeIfClosed() {
+	if r.isClosed.Load() && r.mutex.TryLock() {
+		r.stopDownload()
+		r.mutex.Unlock()
+	}
 }
 
 func (r *Reader) stopDownload() {

@@ -195,3 +195,21 @@ func TestOnlyAStoredValueOpensAsAnEmptyOne(t *testing.T) {
 	expectError(t, errorOf(bucket.OpenValue(ctx, Value{})), ErrNotFound)
 	must(bucket.OpenValue(ctx, versions[1].Value)).Close()
 }
+
+func TestCloseDoesNotWaitForAStalledCopy(t *testing.T) {
+	t.Parallel()
+	ctx, bucket, key, content := t.Context(), connect(t).Bucket("default"), newKey(t), randomBytes(wire.ValueBytes+1)
+	must(bucket.Put(ctx, key, content))
+	reader := must(bucket.Open(ctx, key))
+	output, input := io.Pipe()
+	go func() { input.CloseWithError(errorOf(io.Copy(input, reader))) }()
+	must(output.Read(make([]byte, 1)))
+	reader.Close()
+	rest, err := io.ReadAll(output)
+	if expectError(t, err, fs.ErrClosed); !bytes.HasPrefix(content[1:], rest) {
+		t.Error("the bytes that were being written have changed")
+	}
+	if reader.download != nil {
+		t.Error("the buffers were not freed")
+	}
+}
