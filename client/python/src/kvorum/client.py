@@ -319,13 +319,30 @@ class Bucket(_Blocking[aio.Bucket[Data]], Generic[Data]):
 
     def acquire(self, key: Data, *, ttl: float = TTL_S, wait: float | None = None) -> Lease:
         """Takes a lease, which the client's thread renews: see :meth:`kvorum.aio.Bucket.acquire`."""
-        return Lease(self._background, self._background.run(self._client.acquire(key, ttl=ttl, wait=wait)))
+        taken: list[aio.Lease] = []
+
+        async def acquire() -> None:
+            taken.append(await self._client.acquire(key, ttl=ttl, wait=wait))
+
+        async def abandon() -> None:
+            for lease in taken:
+                await lease.release()
+
+        try:
+            self._background.run(acquire())
+            return Lease(self._background, taken[0])
+        except BaseException:
+            # An interrupt cannot cancel an acquisition that has just ended, and nothing else would stop its renewals.
+            with contextlib.suppress(KvorumError):
+                self._background.run(abandon())
+            raise
 
 
 class Lease(_Blocking[aio.Lease]):
     """The blocking form of :class:`kvorum.aio.Lease`. Any thread may use it."""
 
     def __enter__(self) -> Self:
+        self._background.run(self._client.__aenter__())
         return self
 
     def __exit__(

@@ -33,6 +33,7 @@ ABANDON_S = 2.0
 """How long a failed or cancelled acquisition tries to release what it may have taken."""
 
 _LATE = "it could not be renewed in time"
+_CHANGED = "its key has expired, or was changed by another client"
 _UNSUITABLE = "a lease needs a bucket with the rule consensus and without versioning: use another one than {}"
 
 
@@ -51,6 +52,7 @@ class Lease:
         self._deadline_s = min(bucket._core.deadline_s, ttl_s / 2)
         self._holder = f"process {os.getpid()} on {socket.gethostname()} ({os.urandom(8).hex()})".encode()
         self._home = bucket._core.home
+        self._process = os.getpid()
         self._revision = 0
         self._sent = _now()
         """When the last acknowledged write was sent."""
@@ -59,22 +61,31 @@ class Lease:
         self._renewing: asyncio.Task[None] | None = None
 
     async def __aenter__(self) -> Self:
+        if not self.is_held:
+            await self.__aexit__(None, None, None)
+            raise self._lost_error()
         return self
 
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        was_lost = self._renewing is not None and not self.is_held
+        if self._renewing is None or self._is_inherited():
+            return
+        was_lost = not self.is_held
         # A lease that cannot be released expires.
         with contextlib.suppress(KvorumError):
-            await self.release()
+            # After a slow answer, the key may have expired only since the end of the block.
+            if not await self.release() and not was_lost and self._left_s(LOST_AT) > 0:
+                self._loss, was_lost = _CHANGED, True
         if was_lost and error is None:
-            raise LeaseLost(f"lost the lease {self._key!r}: {self._loss}")
+            raise self._lost_error()
 
     @property
     def is_held(self) -> bool:
         """Whether the lease is neither lost nor released. Once it is lost, up to 30 % of its time to live remain to stop working."""
-        if self._home.is_closed:
+        if self._is_inherited():
+            self._lose("it belongs to the parent of this forked process")
+        elif self._home.is_closed:
             self._lose("its client was closed")
         elif self._left_s(LOST_AT) <= 0:
             self._lose(_LATE)
@@ -92,9 +103,12 @@ class Lease:
 
         :raises KvorumError: if the cluster does not answer. The lease then expires.
         """
+        if self._is_inherited():
+            return False
         self._lose("it was released")
-        if renewing := self._renewing:
-            self._renewing = None
+        renewing, self._renewing = self._renewing, None
+        # The task has ended with its event loop, if that was another one.
+        if renewing is not None and renewing.get_loop() is asyncio.get_running_loop():
             renewing.cancel()
             await asyncio.wait([renewing])
         while self._may_be_taken and not self._home.is_closed:
@@ -186,7 +200,7 @@ class Lease:
         with contextlib.suppress(KvorumError):
             holder, self._revision = await self._read()
             if holder != self._holder:
-                self._lose("its key has expired, or was changed by another client")
+                self._lose(_CHANGED)
         return False
 
     async def _read(self) -> tuple[bytes | None, int]:
@@ -200,6 +214,12 @@ class Lease:
 
     def _left_s(self, share: float) -> float:
         return self._sent + share * self._ttl_s - _now()
+
+    def _is_inherited(self) -> bool:
+        return os.getpid() != self._process
+
+    def _lost_error(self) -> LeaseLost:
+        return LeaseLost(f"lost the lease {self._key!r}: {self._loss}")
 
     def _lose(self, reason: str) -> None:
         self._loss = self._loss or reason
