@@ -57,7 +57,8 @@ func (b *Bucket) put(ctx context.Context, request *wire.PutRequest, value []byte
 // Upload stores a value of up to 1 TiB from a reader. It becomes visible once it is completely stored. The options are those of
 // [Bucket.Put], but the timeout applies to each request.
 //
-// A reader with ReadAt and Seek, such as a file, needs about 25 MiB of memory. Any other needs 64 MiB more, to resend a part.
+// An os.File, a bytes.Reader, a strings.Reader or an io.SectionReader needs about 25 MiB of memory. Any other reader is read only with
+// Read, and needs 64 MiB more, to resend a part.
 // If the upload fails or the context ends, Upload takes up to three more seconds to remove the stored parts. It cannot interrupt a Read.
 //
 // After an error, a reader that can seek and a bytes.Buffer are back where they began. Open any other reader again before another try,

@@ -213,3 +213,21 @@ func TestCloseDoesNotWaitForAStalledCopy(t *testing.T) {
 		t.Error("the buffers were not freed")
 	}
 }
+
+// An invertingReader changes the bytes in Read, as a decrypting one does. Its embedded ReadAt does not.
+type invertingReader struct{ *bytes.Reader }
+
+func (r invertingReader) Read(buffer []byte) (int, error) {
+	count, err := r.Reader.Read(buffer)
+	for index := range count {
+		buffer[index] ^= 0xff
+	}
+	return count, err
+}
+
+func TestAnUploadDoesNotBypassAReadersOwnRead(t *testing.T) {
+	t.Parallel()
+	ctx, bucket, key := t.Context(), connect(t).Bucket("default"), newKey(t)
+	must(bucket.Upload(ctx, key, invertingReader{bytes.NewReader([]byte{0, 1})}))
+	expectValue(t, bucket, key, "\xff\xfe")
+}
