@@ -211,3 +211,18 @@ func TestAnotherCallsErrorAsTheContextsCauseSaysNothingAboutThisCall(t *testing.
 	expectError(t, err, context.Canceled, other)
 	expectNoMatch(t, err, ErrConditionFailed, ErrOutcomeUnknown, ErrUnreachable)
 }
+
+func TestRetriesThatADeadlineEndsEarlyMatchIt(t *testing.T) {
+	t.Parallel()
+	relay, client := startRelay(t)
+	relay.play(func(e *exchange) { e.refuse(&wire.OverloadedError{RetryAfterMs: uint32(patience.Milliseconds())}) })
+	ctx, cancel := context.WithTimeout(t.Context(), patience/2)
+	defer cancel()
+	expectError(t, errorOf(client.Bucket("default").Get(ctx, "k")), ErrOverloaded, context.DeadlineExceeded)
+
+	relay.play((*exchange).cut)
+	relay.listener.Close()
+	ctx, cancel = context.WithTimeout(t.Context(), 300*time.Millisecond)
+	defer cancel()
+	expectError(t, errorOf(client.Bucket("default").Get(ctx, "k")), context.DeadlineExceeded)
+}

@@ -11,10 +11,11 @@ import (
 
 // A relay stands in front of one node of the shared cluster, and presents it as the only member. A script decides about each data request.
 type relay struct {
-	address string
-	mutex   sync.Mutex
-	script  func(*exchange)
-	seen    []wire.Request
+	address  string
+	listener net.Listener
+	mutex    sync.Mutex
+	script   func(*exchange)
+	seen     []wire.Request
 }
 
 // An exchange is one request at the relay. A script that calls none of its methods leaves the client without an answer.
@@ -29,7 +30,7 @@ type exchange struct {
 func startRelay(t *testing.T) (*relay, *Client) {
 	listener := must(net.Listen("tcp", "127.0.0.1:0"))
 	t.Cleanup(func() { listener.Close() })
-	r := &relay{address: listener.Addr().String(), script: (*exchange).pass}
+	r := &relay{address: listener.Addr().String(), listener: listener, script: (*exchange).pass}
 	go func() {
 		for socket, err := listener.Accept(); err == nil; socket, err = listener.Accept() {
 			go r.serve(socket)

@@ -69,7 +69,9 @@ func (o *operation) choose() *transport.Conn {
 	}
 	conn, failure := c.firstReachable(ctx, o.order())
 	switch {
-	case failure != nil && isHedge, failure == nil && ctx.Err() != nil:
+	case failure != nil && isHedge:
+	case failure == nil && ctx.Err() != nil:
+		o.isOutOfTime = true
 	case failure != nil:
 		o.rounds++
 		if o.last = failure; !isDenial(failure.Refusal) {
@@ -185,7 +187,7 @@ func (o *operation) scheduleRetry(node wire.NodeID, next retry) {
 func (o *operation) schedule(next retry) {
 	bound := min(backoffFirst<<min(max(o.rounds-1, 0), 16), backoffLongest)
 	o.wantsRefresh, o.nextAt = next.refresh, time.Now().Add(next.after+rand.N(bound))
-	if o.attemptsLeft == 0 || !o.nextAt.Before(o.end) {
+	if o.isOutOfTime = !o.nextAt.Before(o.end); o.attemptsLeft == 0 || o.isOutOfTime {
 		o.nextAt = time.Time{}
 	}
 }

@@ -18,7 +18,8 @@ var (
 	// ErrConnectionLost says that a connection ended while a request waited for its answer.
 	ErrConnectionLost = errors.New("the connection was lost before the answer")
 
-	errNoAnswer = fmt.Errorf("no answer in time: %w", context.DeadlineExceeded)
+	errNoAnswer   = fmt.Errorf("no answer in time: %w", context.DeadlineExceeded)
+	errNoTimeLeft = fmt.Errorf("no time for another attempt: %w", context.DeadlineExceeded)
 )
 
 // A Failure is how a call has failed. It has a refusal, a cause, or both.

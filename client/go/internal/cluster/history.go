@@ -2,6 +2,7 @@ package cluster
 
 import (
 	"cmp"
+	"context"
 	"errors"
 	"fmt"
 	"slices"
@@ -41,6 +42,8 @@ type history struct {
 	// isSettled says that a node has proved that no attempt was or will be applied.
 	isSettled bool
 	isOver    bool
+	// isOutOfTime says that there was no time for another attempt.
+	isOutOfTime bool
 }
 
 // isInDoubt reports whether an attempt of this call may have been applied.
@@ -150,6 +153,14 @@ func (o *operation) verdict(interruption error) (wire.Response, *Failure) {
 			failure.Cause = interruption
 		} else {
 			failure.Cause = fmt.Errorf("%w: %w", failure.Cause, interruption)
+		}
+	}
+	// The retries stop a little before the context's deadline, so the context may not have ended yet.
+	if o.isOutOfTime && !o.isOver && o.end.Equal(o.limit) && interruption == nil && !errors.Is(failure.Cause, context.DeadlineExceeded) {
+		if failure.Cause == nil {
+			failure.Cause = errNoTimeLeft
+		} else {
+			failure.Cause = fmt.Errorf("%w: %w", failure.Cause, errNoTimeLeft)
 		}
 	}
 	// A batch's refusal does not hold if another attempt may have been applied.
