@@ -17,7 +17,7 @@ import type * as options from "./options.ts";
 import type { Bytes } from "./options.ts";
 import { EMPTY, toGetResult, toPage, toVersion, toWriteResult } from "./results.ts";
 import type { GetResult, HistoryEntry, ListedKey, Outcome, Page, Version, WriteResult } from "./results.ts";
-import { sleep } from "./waiting.ts";
+import { sleep, unlessAborted } from "./waiting.ts";
 import { Watch } from "./watch/watch.ts";
 import type { KeyVersion, Put, Request } from "./wire/messages.ts";
 
@@ -113,7 +113,7 @@ export class Bucket {
     check.checkWrite(given, NAMES.merge, () => check.checkFunction(combine, "merge"));
     const { signal, timeoutMs, r, strict, session } = given;
     const { values, context } = await this.#readOld(key, { signal, timeoutMs, r, strict, session });
-    return await this.#writeNew(key, await combine(values), { ...given, context });
+    return await this.#writeNew(key, await unlessAborted(Promise.try(combine, values), signal), { ...given, context });
   }
 
   /**
@@ -134,7 +134,7 @@ export class Bucket {
       const [old] = versions;
       // The S3 gateway's tags describe the old bytes.
       const tags = Object.fromEntries(Object.entries(old?.tags ?? {}).filter(([name]) => !name.startsWith(":")));
-      const value = await compute(old?.value ?? null);
+      const value = await unlessAborted(Promise.try(compute, old?.value ?? null), given.signal);
       try {
         return await this.#writeNew(key, value, { ...given, ifRevision: revision, contentType: old?.contentType ?? undefined, tags });
       } catch (error) {

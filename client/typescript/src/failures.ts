@@ -206,7 +206,8 @@ export function tooLarge(what: Limit, size: number, limit: number): errors.Reque
 /** The error of a write that an earlier attempt may have applied, whatever `error` says about the last one. */
 export function inDoubt(error: errors.KvorumError, operation: Buffer): errors.KvorumError {
   let told = error;
-  if (error instanceof errors.AbortError || error instanceof errors.ClosedError) {
+  // These have a cause on the caller's side, which the advice to repeat the write would hide.
+  if ([errors.AbortError, errors.ClosedError, errors.SourceError, errors.ArgumentError].some((kind) => error instanceof kind)) {
     error.notApplied = false;
   } else if (error.notApplied) {
     const refusal = failureOf(error);

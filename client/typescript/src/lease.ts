@@ -153,8 +153,10 @@ export class Lease implements AsyncDisposable {
    * Stops renewing, and deletes the key if it is still this lease's. If that fails, the key expires.
    *
    * An aborted signal only shortens the time limit to a second per request, because aborted work must free its lease too.
+   *
+   * @returns False if the key was no longer this lease's: it has expired, another client has changed it, or it was already released.
    */
-  async release(options: CallOptions = {}): Promise<void> {
+  async release(options: CallOptions = {}): Promise<boolean> {
     checkOptions(options, optionNames(CALL));
     this.#stop(undefined);
     const claim = this.#claim;
@@ -165,6 +167,7 @@ export class Lease implements AsyncDisposable {
       if (released instanceof errors.KvorumError) released.notApplied &&= notApplied;
     }
     if (released instanceof errors.KvorumError) throw advised(released, "Call release() again, or let the key expire.");
+    return released;
   }
 
   /** Releases the lease. A failure is ignored, because the key expires and the guarded work is done. */

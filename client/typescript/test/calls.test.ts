@@ -281,3 +281,13 @@ test("a watch that waits for an event ends through its iterator, and with a stre
   await once(stream.destroy(), "close");
   await assert.rejects(Array.fromAsync(watch), /has closed it/);
 });
+
+test("a signal ends merge and update while their function is pending", async () => {
+  await using node = await FakeNode.start(({ answer }) => answer(getDone()));
+  await using client = await connect(node.endpoint);
+  for (const call of ["merge", "update"] as const) {
+    const stop = new AbortController();
+    const stall = () => new Promise<string>(() => stop.abort());
+    await assert.rejects(client.bucket("locks")[call]("k", stall, { signal: stop.signal }), { name: "AbortError", notApplied: true });
+  }
+});

@@ -169,3 +169,21 @@ test("merge and update write no value that they could not read again, and say wh
   }
   assert.equal(node.tags.filter((tag) => tag !== TAGS.get).length, 2);
 });
+
+test("an aborted upload cancels a web stream that has stalled", async () => {
+  await using node = await FakeNode.start(() => {});
+  await using client = await connect(node.endpoint);
+  const [stop, cancelled] = [new AbortController(), Promise.withResolvers()];
+  const stream = new ReadableStream<Uint8Array>({ pull: () => stop.abort(), cancel: cancelled.resolve });
+  await assert.rejects(client.bucket().upload("k", stream, { signal: stop.signal }), { name: "AbortError" });
+  await cancelled.promise;
+  assert.equal(stream.locked, false);
+});
+
+test("a retry whose source fails says so, and stays in doubt", async () => {
+  await using node = await FakeNode.start(() => {});
+  await using client = await connect(node.endpoint);
+  const retry = { operationId: Buffer.alloc(16, 2), retry: true };
+  const expected = { name: "SourceError", notApplied: false, operationId: retry.operationId };
+  await assert.rejects(client.bucket().upload("k", new Readable().destroy(), retry), expected);
+});

@@ -54,7 +54,7 @@ test("a lease whose key has another holder is lost, and its release leaves that 
   t.mock.method(Date, "now", () => new Date().getTime() + 300_000);
   await once(lease.signal, "abort");
   assert.match((lease.signal.reason as Error).message, /changed by another client/);
-  await lease.release();
+  assert.equal(await lease.release(), false);
   await assert.rejects(client.bucket("locks").acquireLease("k", { wait: false }), { name: "LeaseHeldError", holder: "another" });
 });
 
@@ -74,7 +74,7 @@ test("a release deletes the key even if its signal is aborted, as the lease's ow
   await using client = await connect(node.endpoint);
   for (const signal of [AbortSignal.abort(), undefined]) {
     const lease = await client.bucket("locks").acquireLease("k");
-    await lease.release({ signal: signal ?? lease.signal });
+    assert.ok(await lease.release({ signal: signal ?? lease.signal }));
     assert.equal(register.holder, undefined);
   }
 });

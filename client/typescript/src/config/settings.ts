@@ -32,9 +32,9 @@ export interface ConnectOptions {
   token?: string | undefined;
   /** The cluster's name. Nodes of other clusters are refused. */
   cluster?: string | undefined;
-  /** The default time limit of a request, retries included: 1 to 60,000. The default is 10,000. */
+  /** The default time limit of a request, retries included: 1 to 60,000. The default is 10,000. It does not limit connecting. */
   timeoutMs?: number | undefined;
-  /** Aborts connecting. It has no effect afterwards. */
+  /** Aborts connecting, in which each endpoint has 2 seconds to answer. It has no effect afterwards. */
   signal?: AbortSignal | undefined;
 }
 

@@ -66,6 +66,20 @@ function take(once: object, isUsed = false): void {
   taken.add(once);
 }
 
+function chunksOf(given: AsyncIterable<Bytes> | Iterable<Bytes>): AsyncIterator<Bytes> | Iterator<Bytes> {
+  if (!(given instanceof ReadableStream)) return Symbol.asyncIterator in given ? given[Symbol.asyncIterator]() : given[Symbol.iterator]();
+  // The stream's own iterator would cancel it only after a pending read, and so never if it has stalled.
+  const reader = (given as ReadableStream<Bytes>).getReader();
+  return {
+    next: () => reader.read(),
+    async return() {
+      const cancelled = reader.cancel();
+      reader.releaseLock();
+      return { done: true, value: await cancelled };
+    },
+  };
+}
+
 class StreamSource implements Source {
   readonly #given: object;
   readonly #chunks: AsyncIterator<Bytes> | Iterator<Bytes>;
@@ -81,7 +95,7 @@ class StreamSource implements Source {
   constructor(given: AsyncIterable<Bytes> | Iterable<Bytes>) {
     this.#given = given;
     if (given instanceof Readable || given instanceof ReadableStream) take(given, isSpent(given));
-    this.#chunks = Symbol.asyncIterator in given ? given[Symbol.asyncIterator]() : given[Symbol.iterator]();
+    this.#chunks = chunksOf(given);
     take(this.#chunks);
     // The iterator reports the error. Without a listener, an error before or after the iteration would end the process.
     if (given instanceof Readable) given.on("error", () => {});
@@ -139,7 +153,7 @@ class StreamSource implements Source {
       return await this.#chunks.next();
     } catch (cause) {
       const reason = cause instanceof Error ? cause.message : "see the cause";
-      throw new SourceError(`The value was not stored, because its source failed: ${reason}`, { cause });
+      throw new SourceError(`The source of the upload has failed: ${reason}`, { cause });
     }
   }
 
