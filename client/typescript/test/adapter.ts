@@ -263,7 +263,9 @@ const OPERATIONS: Record<string, (request: Request) => Promise<object | void>> =
     const { signal } = found(leases, leaseName(request));
     if (!signal.aborted) await new Promise((resolve) => signal.addEventListener("abort", resolve));
   },
-  release: async (request) => void (await found(leases, leaseName(request)).release()),
+  async release(request) {
+    await found(leases, leaseName(request)).release();
+  },
   async load(request) {
     const [bucket, value] = [bucketOf(request), Buffer.alloc(request.value_bytes, "v")];
     const send = request.kind === "put" ? (key: string) => bucket.put(key, value) : (key: string) => bucket.get(key);
