@@ -62,3 +62,33 @@ def test_another_event_loop_can_release_a_lease(locks, kvorum_endpoints):
     client = asyncio.run(kvorum.aio.connect(*kvorum_endpoints))
     lease = asyncio.run(client.bucket(locks.name).acquire(b"moved", ttl=TTL_S))
     assert asyncio.run(lease.release())
+
+
+def test_closing_the_client_ends_its_block_with_a_loss(locks, kvorum_endpoints):
+    """The key is left to expire."""
+    client = kvorum.connect(*kvorum_endpoints)
+    with pytest.raises(kvorum.LeaseLost, match="closed"), client.bucket(locks.name).acquire(b"closed", ttl=TTL_S):
+        client.close()
+
+
+def test_a_cancelled_acquisition_waits_for_its_write_and_releases_it(locks, kvorum_endpoints, monkeypatch):
+    """The write leaves only after the cancellation."""
+    write = kvorum.aio.Lease._write
+
+    async def run():
+        async def cancel_first(lease, revision):
+            acquiring.cancel()
+            await asyncio.sleep(0)
+            written.append(await write(lease, revision))
+            return written[0]
+
+        monkeypatch.setattr(kvorum.aio.Lease, "_write", cancel_first)
+        monkeypatch.setattr(kvorum.lease, "ABANDON_S", 60)
+        async with await kvorum.aio.connect(*kvorum_endpoints) as client:
+            acquiring = asyncio.create_task(client.bucket(locks.name).acquire(b"cancelled", ttl=TTL_S))
+            await asyncio.wait([acquiring])
+
+    written = []
+    asyncio.run(run())
+    assert written
+    assert not locks.get(b"cancelled").values

@@ -348,7 +348,10 @@ class Lease(_Blocking[aio.Lease]):
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        self._background.run(self._client.__aexit__(kind, error, trace))
+        if not self._background.is_closed:
+            self._background.run(self._client.__aexit__(kind, error, trace))
+        elif error is None and not self.is_held and self._client._renewing is not None:
+            raise self._client._lost_error()
 
     @property
     def token(self) -> int:

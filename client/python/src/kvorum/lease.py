@@ -57,6 +57,8 @@ class Lease:
         self._sent = _now()
         """When the last acknowledged write was sent."""
         self._may_be_taken = False
+        self._taking: asyncio.Task[PutDone] | None = None
+        """The write that takes the lease. It continues if the acquisition is cancelled."""
         self._loss: str | None = None
         self._renewing: asyncio.Task[None] | None = None
 
@@ -129,6 +131,9 @@ class Lease:
         except BaseException:
             with contextlib.suppress(KvorumError, TimeoutError):
                 async with asyncio.timeout(ABANDON_S):
+                    # The release must not overtake the write that takes the lease.
+                    if self._taking is not None:
+                        await asyncio.gather(self._taking, return_exceptions=True)
                     await self.release()
             raise
         self.token = self._revision
@@ -153,11 +158,13 @@ class Lease:
                 is_waiting |= isinstance(error, LeaseHeld)
                 is_over = wait_s is not None and _now() - begun >= wait_s
                 may_pass = isinstance(error, LeaseHeld) or not error.not_applied or (is_waiting and _is_outage(error))
-                if is_over or not may_pass or self._home.is_closed:
+                if is_over or not may_pass:
                     raise
             else:
                 return
             await asyncio.sleep(POLL_S * (0.5 + random.random()))
+            if self._home.is_closed:
+                raise ConnectError("this client is closed")
 
     async def _take(self) -> None:
         while True:
@@ -167,8 +174,9 @@ class Lease:
                 raise LeaseHeld(holder)
             self._may_be_taken = True
             sent = _now()
+            self._taking = asyncio.create_task(self._write(revision))
             try:
-                done = await self._write(revision)
+                done = await asyncio.shield(self._taking)
             except ConditionFailed:
                 continue
             self._revision, self._sent = done.revision, sent
