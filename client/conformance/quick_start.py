@@ -3,7 +3,7 @@
 Usage: quick_start.py RUST_CART READY, where READY is the line that ``kv dev --json`` prints.
 
 The Rust block compiles all dependencies again, which takes minutes. So the prebuilt example RUST_CART runs in its place, unless
-QUICK_START_BUILD is set. Only then do the blocks for TypeScript and Go run, because each client's ``check-install`` runs its cart too.
+QUICK_START_BUILD is set. Only then do the blocks for TypeScript and Go run.
 """
 
 import json

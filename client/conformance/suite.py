@@ -63,11 +63,12 @@ async def play_cases(report: Report, adapter: Adapter, access: Access) -> None:
     await client.call("close")
 
 
-async def run_cases(report: Report, kv: str, adapters: list[Adapter]) -> None:
+async def run_cases(report: Report, kv: str, adapters: list[Adapter], is_quick: bool) -> None:
     """Plays the cases for each adapter, in plaintext and over TLS."""
     for adapter in adapters:
-        async with dev_cluster(kv) as access:
-            await play_cases(report, adapter, access)
+        if not is_quick:
+            async with dev_cluster(kv) as access:
+                await play_cases(report, adapter, access)
         async with Cluster.start(kv) as cluster:
             await play_cases(report, adapter, cluster.access)
 
@@ -114,7 +115,7 @@ async def run_outages(
                 await test(it)
 
 
-async def main(kv: str, commands: dict[str, str], only: str) -> int:
+async def main(kv: str, commands: dict[str, str], only: str, is_quick: bool) -> int:
     """Returns the exit code."""
     report = Report()
     async with contextlib.AsyncExitStack() as stack:
@@ -126,7 +127,7 @@ async def main(kv: str, commands: dict[str, str], only: str) -> int:
             if tests := [test for test in TESTS if only in test.__name__]:
                 tasks.create_task(run_trials(report, kv, adapters, tests))
             if only in ("", "cases"):
-                tasks.create_task(run_cases(report, kv, adapters))
+                tasks.create_task(run_cases(report, kv, adapters, is_quick))
     if not report.run:
         print(f"No test has {only!r} in its name.", file=sys.stderr)
         return 2
@@ -146,5 +147,6 @@ def parser(description: str | None) -> argparse.ArgumentParser:
 if __name__ == "__main__":
     options = parser(__doc__)
     options.add_argument("--only", default="", metavar="WORD", help="the tests with this in their name, or 'cases'")
+    options.add_argument("--quick", action="store_true", help="play the cases only over TLS")
     given = options.parse_args()
-    sys.exit(asyncio.run(main(given.kv, dict(given.adapters), given.only)))
+    sys.exit(asyncio.run(main(given.kv, dict(given.adapters), given.only, given.quick)))
