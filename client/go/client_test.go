@@ -20,7 +20,7 @@ import (
 func clientGoroutines() (stacks []string) {
 	buffer := make([]byte, 4<<20)
 	for stack := range strings.SplitSeq(string(buffer[:runtime.Stack(buffer, true)]), "\n\n") {
-		if strings.Contains(stack, "/client/go") && !strings.Contains(stack, "_test.go") {
+		if strings.Contains(stack, "kvorum.git/client/go") && !strings.Contains(stack, "_test.go") {
 			stacks = append(stacks, stack)
 		}
 	}

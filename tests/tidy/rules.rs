@@ -145,7 +145,8 @@ pub(crate) fn breaches(source: &Source) -> Vec<String> {
     if source.path.contains("/src/") && source.path.ends_with("/mod.rs") {
         found.push(format!("{}: write `name.rs` beside `name/`, not `mod.rs`", source.path));
     }
-    if !source.path.starts_with("tests/tidy") {
+    // The checksums in npm's lock files contain slashes.
+    if !source.path.starts_with("tests/tidy") && !source.path.ends_with("package-lock.json") {
         found.extend(places(source));
     }
     found
@@ -222,7 +223,9 @@ fn places(source: &Source) -> Vec<String> {
             && !before.ends_with(['"', '\'']);
         let is_folder = !name.is_empty() && after[1 + name.len()..].starts_with('/');
         let is_bucket = before.ends_with("s3:/");
-        if is_folder && !relative && !is_bucket && !PLACES_EVERYWHERE.contains(&name) {
+        let is_pattern = source.path.ends_with(".ts") && !before.ends_with(['"', '`']);
+        if is_folder && !relative && !is_bucket && !is_pattern && !PLACES_EVERYWHERE.contains(&name)
+        {
             found.push(format!("{}: `/{name}/` is a place on one machine", source.path));
         }
     }

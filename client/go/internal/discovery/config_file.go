@@ -31,7 +31,7 @@ type configFile struct {
 // usualPath returns where kv keeps its settings. Relative paths in these variables do not count.
 func usualPath() string {
 	if folder := os.Getenv("XDG_CONFIG_HOME"); filepath.IsAbs(folder) {
-		return folder + filepath.FromSlash("/kvorum/config.toml")
+		return folder + string(filepath.Separator) + filepath.Join("kvorum", "config.toml")
 	}
 	if home, err := os.UserHomeDir(); err == nil && filepath.IsAbs(home) {
 		return home + filepath.FromSlash("/.config/kvorum/config.toml")
