@@ -311,7 +311,8 @@ fn the_rust_types_decode_what_is_described_and_nothing_else() {
 
 #[test]
 fn each_kind_of_mistake_in_the_description_is_found() {
-    let mistakes: [(&str, fn(&mut Type), &str); 7] = [
+    type Mistake = fn(&mut Type);
+    let mistakes: [(&str, Mistake, &str); 7] = [
         ("Options", |it| drop(it.fields.pop()), "Options: the fields"),
         ("Options", |it| it.fields[1].kind = "u16?".into(), "Options: the type of r"),
         ("Options", |it| it.fields[2].kind = "u8".into(), "Options: the type of w"),
