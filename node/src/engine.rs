@@ -85,8 +85,10 @@ use crate::peer_message::{PeerFrame, PeerMessage, ReplicaRefusal, ReplicateOutco
 #[derive(Clone)]
 #[expect(clippy::large_enum_variant, reason = "a box would allocate for every item of a batch")]
 enum ToParent {
-    Response(Response),
-    Outcome(ChildOutcome),
+    /// The response to its child request with this index.
+    Response(usize, Response),
+    /// The outcome of its child with this index.
+    Outcome(usize, ChildOutcome),
     /// It need not wait in its [`WriteQueues`] any more.
     Released,
 }
@@ -105,7 +107,7 @@ pub struct Engine {
     clocks: Clocks,
     effects: VecDeque<Effect>,
     /// Results of sub-requests and child machines, queued for their parents.
-    child_results: VecDeque<(Token, usize, ToParent)>,
+    child_results: VecDeque<(Token, ToParent)>,
     /// The machines that deliver the hints for each owner. Some may have ended.
     hint_deliveries: BTreeMap<NodeId, Token>,
     full_sync: Option<FullSync>,
@@ -257,10 +259,10 @@ impl Engine {
     }
 
     fn notify_parents(&mut self, now: Now) {
-        while let Some((parent, index, result)) = self.child_results.pop_front() {
+        while let Some((parent, result)) = self.child_results.pop_front() {
             self.turn(now, parent, |machine, turn| match result {
-                ToParent::Response(response) => machine.on_response(turn, index, response),
-                ToParent::Outcome(outcome) => machine.on_child(turn, index, outcome),
+                ToParent::Response(index, response) => machine.on_response(turn, index, response),
+                ToParent::Outcome(index, outcome) => machine.on_child(turn, index, outcome),
                 ToParent::Released => machine.on_released(turn),
             });
         }
@@ -452,7 +454,7 @@ impl Engine {
             let Some(Origin::Machine { parent, index }) = running.origin.take() else {
                 unreachable!("only a child machine has an outcome")
             };
-            self.child_results.push_back((parent, index, ToParent::Outcome(outcome)));
+            self.child_results.push_back((parent, ToParent::Outcome(index, outcome)));
         }
         let again = again.and_then(|again| running.origin.take().zip(Some(*again)));
         match progress {
@@ -466,7 +468,7 @@ impl Engine {
                 self.deadlines.move_to(token, running.alarm_ns, None);
                 self.machines.release(token, running.kind);
                 for next in self.write_queues.leave(token) {
-                    self.child_results.push_back((next, 0, ToParent::Released));
+                    self.child_results.push_back((next, ToParent::Released));
                 }
             }
         }
@@ -542,7 +544,7 @@ impl Engine {
                 self.send(node, token, PeerMessage::Forwarded { response, stamp });
             }
             Origin::Machine { parent, index } => {
-                self.child_results.push_back((parent, index, ToParent::Response(response)));
+                self.child_results.push_back((parent, ToParent::Response(index, response)));
             }
         }
     }

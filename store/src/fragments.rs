@@ -139,6 +139,14 @@ impl FragmentHead {
         let FragmentHead { upload, part, index, .. } = *self;
         FragmentName { key: self.key.key_hash(), upload, part, index }
     }
+
+    /// Whether both heads describe the same fragment. The part's number may differ: a copy keeps the number under which the part was
+    /// uploaded, a reconstruction uses its position in the value, and one may have to finish what the other has begun.
+    pub(crate) fn is_same_fragment(&self, other: &FragmentHead) -> bool {
+        let FragmentHead { key, upload, part, number: _, partition, coding, index } = self;
+        (key, upload, part) == (&other.key, &other.upload, &other.part)
+            && (partition, coding, index) == (&other.partition, &other.coding, &other.index)
+    }
 }
 
 wire_struct! {

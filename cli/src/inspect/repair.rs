@@ -612,13 +612,15 @@ impl<'a> Walk<'a> {
     /// # Errors
     /// The last owner's error, if all fail.
     pub(super) async fn step(&mut self) -> Result<RepairDone, OperationError> {
-        for _ in 1..ROUNDS_OF_OWNERS {
-            match self.try_owners().await {
-                Err(error) if error.refusal() == Some(&RequestError::WrongLayout) => {}
-                ended => return ended,
+        let mut rounds = 0;
+        loop {
+            let result = self.try_owners().await;
+            rounds += 1;
+            let refusal = result.as_ref().err().and_then(OperationError::refusal);
+            if refusal != Some(&RequestError::WrongLayout) || rounds == ROUNDS_OF_OWNERS {
+                return result;
             }
         }
-        self.try_owners().await
     }
 
     async fn try_owners(&mut self) -> Result<RepairDone, OperationError> {

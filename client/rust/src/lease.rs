@@ -187,8 +187,9 @@ async fn renew(claim: &Claim, mut revision: u64, renewals: &watch::Sender<Renewa
             return written.revision;
         }
     };
-    renewals
-        .send_modify(|it| it.error = Some(error).filter(|it| it.failed_at_revision().is_none()));
+    // A failed condition is no error to report: the read below tells whether the lease is lost.
+    let is_failed_condition = error.failed_at_revision().is_some();
+    renewals.send_modify(|it| it.error = if is_failed_condition { None } else { Some(error) });
     // A write with an unknown outcome may have changed the revision.
     match claim.read().await {
         Ok((Some(holder), current)) if holder == claim.holder => revision = current,

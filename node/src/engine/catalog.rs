@@ -87,7 +87,7 @@ impl Engine {
     pub(super) fn advance_catalog_work(&mut self, now: Now) -> bool {
         let is_running = |token: Option<Token>| token.is_some_and(|it| self.machines.has(it));
         if let Some((machine, response)) = self.catalog.results.pop_front() {
-            self.child_results.push_back((machine, 0, ToParent::Response(response)));
+            self.child_results.push_back((machine, ToParent::Response(0, response)));
             return true;
         }
         if !self.catalog.awaiting_barrier.is_empty() && !is_running(self.catalog.barrier) {

@@ -163,9 +163,7 @@ impl<F: Files> FragmentWorker<F> {
             self.keep_open(Unsealed::create(&self.directory, Arc::clone(head))?);
         }
         let unsealed = self.unsealed(&name)?.ok_or(FragmentError::Missing)?;
-        // A copy keeps the number under which the part was uploaded, and a reconstruction uses its position in the value. One may have
-        // to finish what the other has begun.
-        if (FragmentHead { number: head.number, ..(*unsealed.head).clone() }) != **head {
+        if !unsealed.head.is_same_fragment(head) {
             return Err(FragmentError::Mismatch);
         }
         if unsealed.has(piece)? {

@@ -41,9 +41,14 @@ pub(crate) struct Tombstones {
 impl Tombstones {
     /// Advances `unchanged_through`. With one sample at a time, a record waits between one and two periods.
     fn note_newest(&mut self, newest: u64, now_ns: u64, period_ms: u64) {
+        if period_ms == 0 {
+            self.unchanged_through = newest;
+            self.sample = Some((newest, now_ns));
+            return;
+        }
         let (sequence, sampled_ns) = *self.sample.get_or_insert((newest, now_ns));
         if now_ns - sampled_ns >= period_ms * NS_PER_MS {
-            self.unchanged_through = if period_ms == 0 { newest } else { sequence };
+            self.unchanged_through = sequence;
             self.sample = Some((newest, now_ns));
         }
     }

@@ -168,21 +168,23 @@ impl<F: Files, I: Index> Reader<F, I> {
 
     /// Reads the record that an index entry names.
     pub(super) fn read(&self, key: &RecordKey, entry: &IndexEntry) -> Result<Logged, Unread> {
-        let location = entry.location;
-        let handle = self.handle(location.segment).ok_or(Unread::File)?;
-        let mut bytes = vec![0; location.length as usize];
-        let read = handle.file.read_at(u64::from(location.offset), &mut bytes);
-        bytes.truncate(read.map_err(|_| Unread::File)?);
+        let (handle, bytes) = self.read_bytes(entry.location).ok_or(Unread::File)?;
         named(&handle, bytes.into(), key, entry).ok_or(Unread::Frame)
     }
 
     /// Whether a frame can be read, and has the right checksum and sequence.
     pub(super) fn is_intact(&self, Placed { sequence, location }: Placed) -> bool {
-        let Some(handle) = self.handle(location.segment) else { return false };
+        let Some((handle, bytes)) = self.read_bytes(location) else { return false };
+        parse_frame(&bytes, &handle.key, location.offset).is_some_and(|it| it.sequence == sequence)
+    }
+
+    /// The bytes at a location, which are fewer if the file ends early. `None` if the file cannot be opened or read.
+    fn read_bytes(&self, location: Location) -> Option<(Arc<Handle<F>>, Vec<u8>)> {
+        let handle = self.handle(location.segment)?;
         let mut bytes = vec![0; location.length as usize];
-        handle.file.read_at(u64::from(location.offset), &mut bytes).is_ok()
-            && parse_frame(&bytes, &handle.key, location.offset)
-                .is_some_and(|it| it.sequence == sequence)
+        let length = handle.file.read_at(u64::from(location.offset), &mut bytes).ok()?;
+        bytes.truncate(length);
+        Some((handle, bytes))
     }
 }
 

@@ -35,6 +35,11 @@ impl ReplicaSets {
         let new = self.next.iter().filter(|node| !self.serving.contains(node));
         self.serving.iter().chain(new).filter(|node| !self.gone.contains(node)).copied().collect()
     }
+
+    /// Whether data is being copied to fewer owners than now serve it.
+    pub(crate) fn shrinks(&self) -> bool {
+        !self.next.is_empty() && self.next.len() < self.serving.len()
+    }
 }
 
 /// The state of one owner in a quorum.

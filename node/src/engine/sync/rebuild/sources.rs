@@ -36,8 +36,7 @@ pub(super) fn sources(
         let replicas = view.replica_sets(class, partition);
         let mut nodes = match reason {
             Reason::Copying => {
-                let shrinks = replicas.next.len() < replicas.serving.len()
-                    && !Planted::GainersOnly.is_armed(planted);
+                let shrinks = replicas.shrinks() && !Planted::GainersOnly.is_armed(planted);
                 let copies =
                     replicas.next.contains(&me) && (shrinks || !replicas.serving.contains(&me));
                 if copies { replicas.serving } else { Owners::new() }

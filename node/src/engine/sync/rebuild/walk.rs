@@ -200,9 +200,7 @@ impl RebuildWalk {
 /// sources would not send those, though their copies are about to stop counting.
 fn stays_among_fewer_owners(turn: &Turn<'_>, (class, partition): ClassPartition) -> bool {
     let replicas = turn.view.replica_sets(class, partition);
-    replicas.next.len() < replicas.serving.len()
-        && replicas.next.contains(&turn.me)
-        && replicas.serving.contains(&turn.me)
+    replicas.shrinks() && replicas.next.contains(&turn.me) && replicas.serving.contains(&turn.me)
 }
 
 impl Writes<Epochs> for RebuildWalk {}
