@@ -61,8 +61,9 @@ func (b *Bucket) put(ctx context.Context, request *wire.PutRequest, value []byte
 // Read, and needs 64 MiB more, to resend a part.
 // If the upload fails or the context ends, Upload takes up to three more seconds to remove the stored parts. It cannot interrupt a Read.
 //
-// After an error, a reader that can seek and a bytes.Buffer are back where they began. Open any other reader again before another try,
-// or that stores only the rest. With [WithRetry], such a reader is refused if it is at its end.
+// After an error, these four types, a bytes.Buffer and a [Reader] are back where they began, unless the file is a pipe. Open any other
+// reader again before another try, even if it has a Seek method, or that try stores only the rest.
+// With [WithRetry], a reader at its end is refused, unless it can be rewound and has no bytes at all.
 func (b *Bucket) Upload(ctx context.Context, key string, value io.Reader, options ...Option) (WriteResult, error) {
 	s, err := b.prepare(forPut, key, options)
 	if err == nil && value == nil {
@@ -70,6 +71,9 @@ func (b *Bucket) Upload(ctx context.Context, key string, value io.Reader, option
 	}
 	if err != nil {
 		return WriteResult{}, b.writeError("upload", key, new(s.request), err)
+	}
+	if opened, ok := value.(*Reader); ok {
+		value = transfer.Rewindable{ReadSeeker: opened}
 	}
 	request := b.putRequest(key, &s)
 	done, err := b.store(ctx, request, value, &s)

@@ -161,8 +161,12 @@ func TestAFailedUploadLeavesItsReaderReadyForAnotherTry(t *testing.T) {
 		check(os.WriteFile(path, content, 0o600))
 		file := must(os.Open(path))
 		defer file.Close()
-		onlySeeks := struct{ io.ReadSeeker }{bytes.NewReader(content)}
-		for _, reader := range []io.Reader{file, bytes.NewReader(content), bytes.NewBuffer(content), onlySeeks} {
+		original := newKey(t)
+		must(bucket.Put(ctx, original, content))
+		opened := must(bucket.Open(ctx, original))
+		defer opened.Close()
+		section := io.NewSectionReader(file, 0, int64(size))
+		for _, reader := range []io.Reader{file, bytes.NewReader(content), bytes.NewBuffer(content), section, opened} {
 			key := newKey(t)
 			must(io.ReadFull(reader, make([]byte, 10)))
 			expectError(t, errorOf(bucket.Upload(ctx, key, reader, IfRevision(9))), ErrConditionFailed)
@@ -183,6 +187,19 @@ func TestASpentStreamIsNotRetriedAsAnEmptyValue(t *testing.T) {
 	expectValue(t, bucket, key, "old")
 	must(bucket.Upload(ctx, key, stream([]byte("new")), WithRetry(NewOperationID())))
 	expectValue(t, bucket, key, "new")
+}
+
+func TestARetryStoresAnEmptyValueOnlyFromAReaderThatWasAlwaysEmpty(t *testing.T) {
+	t.Parallel()
+	ctx, bucket, key := t.Context(), connect(t).Bucket("registers"), newKey(t)
+	must(bucket.Put(ctx, key, []byte("old")))
+	for _, reader := range []io.Reader{bytes.NewReader([]byte("new")), bytes.NewBufferString("new")} {
+		must(io.ReadAll(reader))
+		expectText(t, errorOf(bucket.Upload(ctx, key, reader, WithRetry(NewOperationID()))), "is at its end")
+		expectValue(t, bucket, key, "old")
+	}
+	must(bucket.Upload(ctx, key, bytes.NewReader(nil), WithRetry(NewOperationID())))
+	expectValue(t, bucket, key, "")
 }
 
 func TestOnlyAStoredValueOpensAsAnEmptyOne(t *testing.T) {
@@ -230,4 +247,20 @@ func TestAnUploadDoesNotBypassAReadersOwnRead(t *testing.T) {
 	ctx, bucket, key := t.Context(), connect(t).Bucket("default"), newKey(t)
 	must(bucket.Upload(ctx, key, invertingReader{bytes.NewReader([]byte{0, 1})}))
 	expectValue(t, bucket, key, "\xff\xfe")
+}
+
+// A bufferingReader has state that its embedded Seek does not reset, as a decompressing one has.
+type bufferingReader struct {
+	io.Seeker
+	io.Reader
+}
+
+func TestAnUploadDoesNotTrustAnEmbeddedSeek(t *testing.T) {
+	t.Parallel()
+	ctx, bucket, key, file := t.Context(), connect(t).Bucket("registers"), newKey(t), bytes.NewReader([]byte("new"))
+	must(bucket.Put(ctx, key, []byte("old")))
+	reader := bufferingReader{Seeker: file, Reader: io.LimitReader(file, file.Size())}
+	expectText(t, errorOf(bucket.Upload(ctx, key, reader, IfAbsent())), "open it again")
+	expectText(t, errorOf(bucket.Upload(ctx, key, reader, WithRetry(NewOperationID()))), "is at its end")
+	expectValue(t, bucket, key, "old")
 }

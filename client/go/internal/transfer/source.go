@@ -1,14 +1,11 @@
 package transfer
 
 import (
-	"bytes"
 	"context"
 	"errors"
 	"fmt"
 	"io"
 	"io/fs"
-	"os"
-	"strings"
 
 	"kvorum.internal/kvorum.git/client/go/internal/pieces"
 	"kvorum.internal/kvorum.git/client/go/internal/wire"
@@ -38,10 +35,8 @@ type statter interface {
 
 // newSource returns the rest of the reader, and its size or -1.
 func newSource(ctx context.Context, reader io.Reader) (source, int64) {
-	// Another type may have ReadAt only from an embedded file, and other bytes in its own Read.
-	switch reader.(type) {
-	case *os.File, *bytes.Reader, *strings.Reader, *io.SectionReader:
-		if found := newRandomSource(reader.(seekable)); found != nil {
+	if known, ok := asSeekable(reader); ok {
+		if found := newRandomSource(known); found != nil {
 			return found, found.section.Size()
 		}
 	}

@@ -39,19 +39,18 @@ func InlineBytes(c *cluster.Cluster, bucket string) int {
 //
 // After a failure, the reader is back where it began, or else the error says so: a second try would store only the rest.
 func Store(ctx context.Context, c *cluster.Cluster, call cluster.Call, put *wire.PutRequest, value io.Reader) (*wire.PutResponse, error) {
-	if buffer, ok := value.(*bytes.Buffer); ok {
+	// An empty buffer may have been drained, so it counts as a stream.
+	if buffer, ok := value.(*bytes.Buffer); ok && buffer.Len() > 0 {
 		done, err := Store(ctx, c, call, put, bytes.NewReader(buffer.Bytes()))
 		if err == nil {
 			buffer.Reset()
 		}
 		return done, err
 	}
-	rewind := markPosition(value)
-	if rewind == nil && put.Options.Retry {
-		value = &unspentReader{reader: value}
-	}
-	done, err := store(ctx, c, call, put, value)
-	if err == nil || rewind != nil && rewind() == nil {
+	begin := markPosition(value)
+	u := &upload{cluster: c, put: put, timeout: cmp.Or(call.Timeout, c.Timeout()), mayBeSpent: put.Options.Retry && !begin.isStart()}
+	done, err := u.store(ctx, call, value)
+	if err == nil || begin.rewind() {
 		return done, err
 	}
 	failure := cluster.AsFailure(err)
@@ -63,7 +62,8 @@ func Store(ctx context.Context, c *cluster.Cluster, call cluster.Call, put *wire
 	return nil, failure
 }
 
-func store(ctx context.Context, c *cluster.Cluster, call cluster.Call, put *wire.PutRequest, value io.Reader) (*wire.PutResponse, error) {
+func (u *upload) store(ctx context.Context, call cluster.Call, value io.Reader) (*wire.PutResponse, error) {
+	c, put := u.cluster, u.put
 	ctx, cancel := c.Bind(ctx)
 	defer cancel()
 	source, size := newSource(ctx, value)
@@ -71,7 +71,7 @@ func store(ctx context.Context, c *cluster.Cluster, call cluster.Call, put *wire
 	if size > wire.Parts*wire.PartBytes {
 		return nil, notStored(put, tooLarge(wire.LimitValue, uint64(size), wire.Parts*wire.PartBytes))
 	}
-	u := &upload{cluster: c, put: put, source: source, timeout: cmp.Or(call.Timeout, c.Timeout())}
+	u.source = source
 	if done, err := u.storeInline(ctx, call); done != nil || err != nil {
 		return done, err
 	}
@@ -114,6 +114,8 @@ type upload struct {
 	// timeout applies to each request, and grows when nodes are slow.
 	timeout time.Duration
 	id      uint64
+	// mayBeSpent says that an earlier attempt may have consumed the reader, so that an empty value is probably a mistake.
+	mayBeSpent bool
 	// wasRefusedInline says that the value is small, but that the key's record has no room for it.
 	wasRefusedInline bool
 }
@@ -125,6 +127,9 @@ func (u *upload) storeInline(ctx context.Context, call cluster.Call) (*wire.PutR
 	count, err := u.source.read(buffer[:limit+1], 0)
 	if err != nil {
 		return nil, notStored(u.put, cmp.Or(u.cluster.Interruption(ctx), err))
+	}
+	if count == 0 && u.mayBeSpent {
+		return nil, notStored(u.put, errEmptyRetry)
 	}
 	if count > limit {
 		return nil, nil
