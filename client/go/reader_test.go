@@ -5,6 +5,7 @@ import (
 	"context"
 	"io"
 	"io/fs"
+	"math"
 	"math/rand/v2"
 	"os"
 	"path/filepath"
@@ -263,4 +264,20 @@ func TestAnUploadDoesNotTrustAnEmbeddedSeek(t *testing.T) {
 	expectText(t, errorOf(bucket.Upload(ctx, key, reader, IfAbsent())), "open it again")
 	expectText(t, errorOf(bucket.Upload(ctx, key, reader, WithRetry(NewOperationID()))), "is at its end")
 	expectValue(t, bucket, key, "old")
+}
+
+func TestASectionMayReachBeyondItsSource(t *testing.T) {
+	t.Parallel()
+	ctx, bucket, content := t.Context(), connect(t).Bucket("default"), randomBytes(wire.ValueBytes+100)
+	for _, start := range []int64{10, wire.ValueBytes} {
+		for _, length := range []int64{2 * wire.ValueBytes, math.MaxInt64} {
+			key := newKey(t)
+			if _, err := bucket.Upload(ctx, key, io.NewSectionReader(bytes.NewReader(content), start, length)); err != nil {
+				t.Fatal(err)
+			}
+			if stored := must(io.ReadAll(must(bucket.Open(ctx, key)))); !bytes.Equal(stored, content[start:]) {
+				t.Errorf("%d bytes from %d on: %d were stored", length, start, len(stored))
+			}
+		}
+	}
 }

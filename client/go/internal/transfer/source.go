@@ -50,8 +50,11 @@ type randomSource struct {
 	before  fs.FileInfo
 }
 
-// newRandomSource returns nil for a pipe, a device, or a file that does not know its size.
+// newRandomSource returns nil for a pipe, a device, or a reader that does not know its size.
 func newRandomSource(reader seekable) *randomSource {
+	if section, ok := reader.(*io.SectionReader); ok && !hasLastByte(section) {
+		return nil
+	}
 	s := &randomSource{}
 	if file, ok := reader.(statter); ok {
 		before, err := file.Stat()
@@ -70,6 +73,12 @@ func newRandomSource(reader seekable) *randomSource {
 	}
 	s.section = io.NewSectionReader(reader, start, max(end-start, 0))
 	return s
+}
+
+// hasLastByte reports whether a section is as long as it says. Its size is only a limit, which may be beyond the end of its source.
+func hasLastByte(section *io.SectionReader) bool {
+	count, _ := section.ReadAt(make([]byte, 1), section.Size()-1)
+	return count == 1
 }
 
 func (s *randomSource) read(buffer []byte, offset int64) (int, error) {
