@@ -11,6 +11,7 @@ import (
 	"sync"
 	"sync/atomic"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"kvorum.internal/kvorum.git/client/go/internal/wire"
@@ -58,6 +59,19 @@ func TestCloseEndsEverythingAndLeavesNoGoroutine(t *testing.T) {
 	expectError(t, err, ErrClosed)
 	_, err = reader.ReadAt(make([]byte, 1), 0)
 	expectError(t, err, ErrClosed)
+}
+
+// This test is not parallel, so the second client would be the next to reuse anything that the first has left behind.
+func TestAClientInASynctestBubbleSharesNothingWithOthers(t *testing.T) {
+	get := func(t *testing.T) {
+		bucket := connect(t).Bucket("default")
+		// With the race detector, a pool drops some of its items.
+		for range 10 {
+			must(bucket.Get(t.Context(), "k"))
+		}
+	}
+	synctest.Test(t, get)
+	get(t)
 }
 
 func TestAnInterruptedWriteIsInDoubtAndItsRetryTakesEffectOnce(t *testing.T) {

@@ -5,7 +5,6 @@ import (
 	"context"
 	"errors"
 	"slices"
-	"sync"
 	"time"
 
 	"kvorum.internal/kvorum.git/client/go/internal/transport"
@@ -40,7 +39,7 @@ type Call struct {
 // Do runs a call whose response has the type T. Its error is a [*Failure].
 func (c *Cluster) Do[T wire.Response](ctx context.Context, call *Call) (T, error) {
 	var none T
-	o := operations.Get().(*operation)
+	o := c.operations.Get().(*operation)
 	o.begin(ctx, c, call)
 	response, failure := o.run()
 	isWrite := o.is(write)
@@ -87,10 +86,9 @@ type operation struct {
 	timer   *time.Timer
 }
 
-// Reusing operations saves a channel, a timer and their garbage for each request.
-var operations = sync.Pool{New: func() any {
+func newOperation() any {
 	return &operation{flights: make([]flight, 0, mostFlights), answers: make(chan transport.Answer, mostFlights), timer: time.NewTimer(0)}
-}}
+}
 
 func (o *operation) begin(ctx context.Context, c *Cluster, call *Call) {
 	o.cluster, o.ctx, o.call, o.traits = c, ctx, *call, traitsOf(call.Request)
@@ -127,8 +125,9 @@ func (o *operation) recycle() {
 	}
 	// With attempts in flight, the channel may still get an answer.
 	if len(o.flights) == 0 {
+		pool := &o.cluster.operations
 		*o = operation{flights: o.flights, answers: o.answers, timer: o.timer}
-		operations.Put(o)
+		pool.Put(o)
 	}
 }
 

@@ -42,6 +42,9 @@ type Cluster struct {
 	suspect chan struct{}
 	hedging hedging
 	spread  atomic.Uint64
+	// operations saves a channel, a timer and their garbage for each request. Each client has its own pool, because a timer that was
+	// made in a bubble of testing/synctest ends the process if it is used outside.
+	operations sync.Pool
 
 	mutex sync.RWMutex
 	links map[wire.NodeID]*link
@@ -54,6 +57,7 @@ type Cluster struct {
 func Connect(ctx context.Context, config Config) (*Cluster, error) {
 	c := &Cluster{config: config, suspect: make(chan struct{}, 1), links: map[wire.NodeID]*link{}, refreshed: make(chan struct{})}
 	c.lifetime, c.end = context.WithCancelCause(context.Background())
+	c.operations.New = newOperation
 	c.spread.Store(rand.Uint64N(1024))
 	c.hedging.budget = hedgesSaved * hedgeCost
 	ctx, cancel := context.WithTimeout(ctx, config.Timeout)
