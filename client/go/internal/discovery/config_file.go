@@ -10,6 +10,7 @@ import (
 	"path/filepath"
 	"slices"
 	"strings"
+	"syscall"
 
 	"github.com/pelletier/go-toml/v2"
 
@@ -42,8 +43,7 @@ func usualPath() string {
 func readConfigFile(named string) (*configFile, error) {
 	file := &configFile{path: cmp.Or(named, usualPath())}
 	if found, err := os.Stat(file.path); named == "" && (err != nil || found.IsDir()) {
-		// Lstat finds a link whose target is missing.
-		if _, linkErr := os.Lstat(file.path); errors.Is(err, fs.ErrPermission) || err != nil && linkErr == nil {
+		if err := checkAbsent(file.path); err != nil {
 			return &configFile{unreadable: fmt.Errorf("%w: fix that, or set Config.Endpoints or %s", err, endpointsVariable)}, nil
 		}
 		return &configFile{}, nil
@@ -56,6 +56,35 @@ func readConfigFile(named string) (*configFile, error) {
 		return nil, fmt.Errorf("%s: %w", file.path, err)
 	}
 	return file, nil
+}
+
+// checkAbsent fails unless it is certain that nothing is at the path. A dangling link may lead to a volume that is not mounted.
+func checkAbsent(path string) error {
+	for nearest := path; nearest != ""; nearest = parent(nearest) {
+		_, err := os.Lstat(nearest)
+		if errors.Is(err, fs.ErrNotExist) || errors.Is(err, syscall.ENOTDIR) {
+			continue
+		} else if err != nil {
+			return err
+		}
+		if _, err := os.Stat(nearest); err != nil {
+			return fmt.Errorf("the link %s leads nowhere: %w", nearest, errors.Unwrap(err))
+		}
+		if nearest == path {
+			return fmt.Errorf("%s is not a file", path)
+		}
+		break
+	}
+	return nil
+}
+
+// parent removes the last name from a path. Unlike filepath.Dir it does not clean the path, which would skip a link before "..".
+func parent(path string) string {
+	folder, _ := filepath.Split(path)
+	if folder == path {
+		return ""
+	}
+	return strings.TrimRight(folder, "/"+string(filepath.Separator))
 }
 
 const knownSettings = "the settings are endpoints (a list of texts), and the texts cluster, ca, certificate, key, revoked and token_file"

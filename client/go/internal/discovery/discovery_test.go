@@ -126,9 +126,38 @@ func TestABrokenSourceDoesNotLeadToTheNextOne(t *testing.T) {
 	if found, err := Complete(Settings{}, ""); err == nil {
 		t.Errorf("a comma has led to %s", found.Origin)
 	}
-	link(t, "missing", filepath.Join(setUp(t, "", "", nil), "config.toml"))
-	if found, err := Complete(Settings{}, ""); err == nil {
-		t.Errorf("a dangling link has led to %s", found.Origin)
+}
+
+func TestOnlyAnAbsentConfigFileLeadsToTheDevPorts(t *testing.T) {
+	const folder, file = "home/kvorum", "home/kvorum/config.toml"
+	for name, test := range map[string]struct {
+		directory, link, target string
+		isAbsent                bool
+	}{
+		"no folder":                 {directory: "other", isAbsent: true},
+		"an empty folder":           {directory: folder, isAbsent: true},
+		"a link to an empty folder": {directory: "home/empty", link: folder, target: "empty", isAbsent: true},
+		"a file as the folder":      {directory: "home", link: folder, target: os.DevNull, isAbsent: true},
+		"a directory":               {directory: file},
+		"a link to a directory":     {directory: folder, link: file, target: "."},
+		"a dangling link":           {directory: folder, link: file, target: "missing"},
+		"a dangling folder":         {directory: "home", link: folder, target: "missing"},
+		"a dangling home":           {directory: "other", link: "home", target: "missing"},
+		"a loop":                    {directory: "home", link: folder, target: "kvorum"},
+	} {
+		root := setUp(t, "", "", nil)
+		t.Setenv("XDG_CONFIG_HOME", filepath.Join(root, "home")+"/")
+		if err := os.MkdirAll(filepath.Join(root, test.directory), 0o700); err != nil {
+			t.Fatal(err)
+		}
+		if test.link != "" {
+			link(t, test.target, filepath.Join(root, test.link))
+		}
+		if found, err := Complete(Settings{}, ""); (err == nil) != test.isAbsent {
+			t.Errorf("%s: the endpoints are from %q, %v", name, found.Origin, err)
+		}
+		t.Setenv(endpointsVariable, "db1:1")
+		expect(t, Settings{}, "", "db1:1", "", "")
 	}
 }
 
