@@ -35,7 +35,7 @@ type Settings struct {
 }
 
 // Complete fills in what the given settings lack. An empty path means the usual config file, which need not exist.
-// If endpoints are given and no path, the environment and that file are not read.
+// If endpoints are given, neither the environment nor the usual file is read.
 func Complete(given Settings, path string) (found Settings, err error) {
 	if given.Token, err = parseToken(given.Token); err != nil {
 		return found, fmt.Errorf("Config.Token: %w", err)
@@ -55,7 +55,7 @@ func Complete(given Settings, path string) (found Settings, err error) {
 		}
 	}
 	found.Endpoints = file.withNodeIDs(found.Endpoints)
-	if found.Token == "" {
+	if found.Token == "" && len(given.Endpoints) == 0 {
 		if found.Token, err = parseToken(os.Getenv(tokenVariable)); err != nil {
 			return found, fmt.Errorf("%s: %w", tokenVariable, err)
 		}
