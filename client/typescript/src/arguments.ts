@@ -22,9 +22,11 @@ export function toBuffer(given: Bytes, name: string): Buffer {
     if (given.isWellFormed()) return Buffer.from(given);
     throw new ArgumentError(`${name} contains half of a surrogate pair. Pass valid Unicode text, or bytes.`);
   }
-  if (Buffer.isBuffer(given)) return given;
-  if (given instanceof Uint8Array) return Buffer.from(given.buffer, given.byteOffset, given.byteLength);
-  throw new ArgumentError(`${name} must be a string or a Uint8Array, not ${typeName(given)}.`);
+  if (!(given instanceof Uint8Array)) throw new ArgumentError(`${name} must be a string or a Uint8Array, not ${typeName(given)}.`);
+  if (given.length === 0 && given.buffer instanceof ArrayBuffer && given.buffer.detached) {
+    throw new ArgumentError(`${name} has no memory any more, because that was transferred. Transfer a copy instead.`);
+  }
+  return Buffer.isBuffer(given) ? given : Buffer.from(given.buffer, given.byteOffset, given.byteLength);
 }
 
 export function toKey(given: Bytes): Buffer {
@@ -40,7 +42,7 @@ export function toKeptKey(given: Bytes): Buffer {
 
 /** A copy, because listings and watches outlast their calls. */
 export function toPrefix(given: Bytes | undefined, name: string): Buffer {
-  const prefix = toBuffer(given ?? "", name);
+  const prefix = toBuffer(given === undefined ? "" : given, name);
   if (prefix.length <= KEY_BYTES) return Buffer.from(prefix);
   throw new ArgumentError(`${name} must have at most ${KEY_BYTES} bytes, not ${prefix.length}.`);
 }
@@ -118,19 +120,20 @@ export function isPlainObject(given: unknown): given is object {
   return Object.prototype.toString.call(given) === "[object Object]";
 }
 
-function unknownOption(given: object, name: string, names: ReadonlySet<string>): ArgumentError {
-  const fault = isPlainObject(given) ? `There is no option "${name}" here.` : "Pass the options by name, in a plain object.";
+function optionsError(fault: string, names: ReadonlySet<string>): ArgumentError {
   return new ArgumentError(`${fault} The options are ${[...names].join(", ")}.`);
 }
 
 /** A misspelled option must not be ignored: a put without its condition or context would overwrite other writes. */
 export function checkOptions(given: CallOptions | PutItem, names: ReadonlySet<string>): void {
-  if (typeof given !== "object" || given === null) throw new ArgumentError(`The options must be an object, not ${typeName(given)}.`);
+  // A promise, a Map or a Date has no names of its own, and would pass for empty options.
+  if (!isPlainObject(given)) throw optionsError("Pass the options by name, in a plain object.", names);
   for (const name in given) {
-    if (!names.has(name)) throw unknownOption(given, name, names);
+    if (!names.has(name)) throw optionsError(`There is no option "${name}" here.`, names);
   }
-  const { signal, timeoutMs } = given as CallOptions;
+  const { signal, timeoutMs, allowLarge } = given as CallOptions & { allowLarge?: boolean };
   checkSignal(signal);
+  checkFlag(allowLarge, "allowLarge");
   if (timeoutMs !== undefined) checkTimeout(timeoutMs);
 }
 
@@ -186,15 +189,16 @@ export function toReplaces({ context, sibling, ifRevision }: ReplaceOptions): Re
 
 export function toAbout({ contentType, tags }: ValueOptions): About {
   if (contentType === undefined && tags === undefined) return NO_METADATA;
-  if (tags !== undefined && (typeof tags !== "object" || tags === null || Symbol.iterator in tags)) {
+  if (tags !== undefined && (!isPlainObject(tags) || Symbol.iterator in tags)) {
     throw new ArgumentError("tags must be a plain object, such as { owner: 'ada' }.");
   }
   const entries = Object.entries(tags ?? {});
   if (![contentType ?? "", ...entries.flat()].every((text) => typeof text === "string" && text.isWellFormed())) {
     throw new ArgumentError("contentType and the values of tags must be strings of valid Unicode.");
   }
-  if (contentType === undefined && entries.length === 0) return NO_METADATA;
+  // A Blob without a type has an empty one.
+  if (!contentType && entries.length === 0) return NO_METADATA;
   // Nodes sort by UTF-8 bytes, and JavaScript by UTF-16 units.
   entries.sort(([one], [other]) => Buffer.compare(Buffer.from(one), Buffer.from(other)));
-  return { writtenMs: null, description: { contentType: contentType ?? null, tags: entries.map(([name, value]) => ({ name, value })) } };
+  return { writtenMs: null, description: { contentType: contentType || null, tags: entries.map(([name, value]) => ({ name, value })) } };
 }

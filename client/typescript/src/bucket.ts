@@ -10,7 +10,7 @@ import { ArgumentError, ConditionFailedError, NoSuchKeyError, SiblingsError } fr
 import { advised, errorOf, failureOf } from "./failures.ts";
 import { inlined, type Location, piecesOf, streamOf } from "./large/download.ts";
 import { INLINE_BYTES } from "./large/pieces.ts";
-import { type Source, sourceOf, type UploadSource } from "./large/source.ts";
+import { bytesSource, type Source, sourceOf, type UploadSource } from "./large/source.ts";
 import { inlineBytes, store } from "./large/upload.ts";
 import { Lease } from "./lease.ts";
 import type * as options from "./options.ts";
@@ -27,6 +27,7 @@ const NAMES = {
   call: check.optionNames(check.CALL),
   quorum: check.optionNames(check.QUORUM),
   get: check.optionNames(check.QUORUM, "allowLarge"),
+  version: check.optionNames(check.CALL, "allowLarge"),
   write: check.optionNames(check.WRITE),
   put: check.optionNames(check.WRITE, check.REPLACE, check.VALUE),
   delete: check.optionNames(check.WRITE, "context ifRevision"),
@@ -86,7 +87,7 @@ export class Bucket {
       // This refusal covers all attempts of this call.
       put.options.retry = given.retry ?? false;
     }
-    return toWriteResult(await store(this.#cluster, put, sourceOf(put.value), given, isSmall));
+    return toWriteResult(await store(this.#cluster, put, bytesSource(put.value), given, isSmall));
   }
 
   /**
@@ -111,9 +112,12 @@ export class Bucket {
    */
   async merge(key: Bytes, combine: (values: Buffer[]) => Bytes | Promise<Bytes>, given: options.MergeOptions = {}): Promise<WriteResult> {
     check.checkWrite(given, NAMES.merge, () => check.checkFunction(combine, "merge"));
+    check.toAbout(given);
+    // The caller may reuse its objects while the read runs.
+    const write = { ...given, tags: { ...given.tags } };
     const { signal, timeoutMs, r, strict, session } = given;
     const { values, context } = await this.#readOld(key, { signal, timeoutMs, r, strict, session });
-    return await this.#writeNew(key, await unlessAborted(Promise.try(combine, values), signal), { ...given, context });
+    return await this.#writeNew(key, await unlessAborted(Promise.try(combine, values), signal), { ...write, context });
   }
 
   /**
@@ -227,6 +231,7 @@ export class Bucket {
     revision: bigint,
     given: Pick<options.GetOptions, "signal" | "timeoutMs" | "allowLarge"> = {},
   ): Promise<Version> {
+    check.checkOptions(given, NAMES.version);
     const { allowLarge, ...call } = given;
     const [location, wanted] = [this.#locate(check.toKey(key)), check.toU64(revision, "A revision")];
     const found = (await this.#history(location.key, wanted, call)).find(({ value }) => value.dot.counter === wanted);
@@ -250,7 +255,7 @@ export class Bucket {
   async upload(key: Bytes, from: UploadSource, given: options.PutOptions = {}): Promise<WriteResult> {
     let source: Source;
     try {
-      source = sourceOf(from);
+      source = sourceOf(from, given?.retry === true);
     } catch (error) {
       throw check.refusalOf(error, given);
     }

@@ -8,6 +8,7 @@ import { type ConnectOptions, resolveSettings } from "./config/settings.ts";
 import { ArgumentError, KvorumError, ProtocolError } from "./errors.ts";
 import { advised, nameBucket } from "./failures.ts";
 import type { CallOptions } from "./options.ts";
+import { unlessAborted } from "./waiting.ts";
 import { orError } from "./waiting.ts";
 import type { Request } from "./wire/messages.ts";
 
@@ -28,7 +29,8 @@ export async function connect(target: string | readonly string[] | ConnectOption
     throw new ArgumentError("connect() takes one argument: endpoints, or options such as { endpoints, token }.");
   }
   checkSignal(options.signal);
-  return new Client(await Cluster.connect(await resolveSettings(options, process.env), options.signal));
+  const settings = await unlessAborted(resolveSettings(options, process.env), options.signal);
+  return new Client(await Cluster.connect(settings, options.signal));
 }
 
 /** The connections to one cluster. Share one client in a program: concurrent calls are pipelined on one connection for each node. */

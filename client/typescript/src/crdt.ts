@@ -1,6 +1,6 @@
 // Counters, sets, registers and maps, as in section 16 of the specification.
 
-import { toBuffer, toList, toU64 } from "./arguments.ts";
+import { isPlainObject, toBuffer, toList, toU64 } from "./arguments.ts";
 import { ArgumentError } from "./errors.ts";
 import { tooLarge } from "./failures.ts";
 import type { Bytes } from "./options.ts";
@@ -84,7 +84,7 @@ export function toOperation(change: Change | FieldChange, isField = false): Oper
     if ("assign" in change) return { kind: "Assign", value: toBuffer(change.assign, "assign") };
     if ("clear" in change && change.clear) return { kind: "Clear" };
     if ("fields" in change && !isField && typeof change.fields === "object" && change.fields !== null) {
-      const entries = limited(Symbol.iterator in change.fields ? change.fields : Object.entries(change.fields), "fields");
+      const entries = limited(fieldsOf(change.fields), "fields");
       const changes = entries.map(([name, each]) => ({ name: toBuffer(name, "A field's name"), change: toOperation(each, true) }));
       return { kind: "Fields", changes };
     }
@@ -92,6 +92,13 @@ export function toOperation(change: Change | FieldChange, isField = false): Oper
   throw new ArgumentError(
     `A change must be an object with only one of increment, decrement, add, remove, assign and ${isField ? "clear" : "fields"}.`,
   );
+}
+
+function fieldsOf(given: Changes["fields"]): (readonly [Bytes, FieldChange])[] {
+  const isIterable = Symbol.iterator in given;
+  const entries = isIterable ? [...given] : Object.entries(given);
+  if ((isIterable || isPlainObject(given)) && entries.every((entry) => Array.isArray(entry))) return entries;
+  throw new ArgumentError("fields must be a plain object, a Map, or a list of pairs of a name and a change.");
 }
 
 /** @internal */

@@ -34,6 +34,11 @@ export class AbortError extends KvorumError {
   constructor(signal: AbortSignal) {
     super("The operation was aborted.", { cause: signal.reason });
   }
+
+  /** Programs tell aborts by this name, so it must outlast a bundler's renaming of the class. */
+  override get name(): string {
+    return "AbortError";
+  }
 }
 
 /** The client was closed. A write that was already sent may still be applied. */
@@ -113,6 +118,11 @@ export class ConditionFailedError extends RequestError {
   constructor(message: string, fields: RequestErrorFields, revision: bigint) {
     super(message, fields);
     this.revision = revision;
+  }
+
+  /** JSON has no bigint, and a logger must not throw. */
+  toJSON(): object {
+    return { ...(this as object), revision: String(this.revision) };
   }
 }
 

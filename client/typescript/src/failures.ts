@@ -78,13 +78,20 @@ const REMEDIES: Partial<Record<Argument, string>> = {
   Versioning: "versions need a bucket with the rule consensus",
 };
 
+const LIMITS: Partial<Record<Limit, string>> = {
+  Value: "The value has too many bytes",
+  Batch: "The batch has too many items or bytes",
+  Page: "The page has too many keys",
+  Answer: "The answer would have too many bytes. Read fewer keys at a time",
+};
+
 /** Errors about missing credentials say this, because the user may have set them where the client has not looked. */
 export const NOT_READ = "A client with explicit endpoints reads neither KVORUM_TOKEN nor the default config file";
 
 const ACCESS_REFUSALS: Partial<Record<AccessRefusal, string>> = {
   Nothing: `The node needs a token or a client certificate. Pass token, configFile, or tls with cert and key. ${NOT_READ}.`,
-  Wrong: "The access token is wrong. Check that it is for this cluster.",
-  Expired: "The access token has expired. Create another with kv auth create.",
+  Wrong: "The access token or the client certificate is wrong. Check that it is for this cluster.",
+  Expired: "The access token or the client certificate has expired. Connect with another.",
   Revoked: "The access token or the client certificate was revoked. Connect with another.",
 };
 
@@ -124,7 +131,7 @@ function describe(failure: Failure, names: NodeNames): string {
     case "InvalidArgument":
       return `The request is invalid: ${REMEDIES[failure.argument] ?? failure.argument}.`;
     case "TooLarge":
-      return `The limit ${failure.what} is exceeded: ${failure.size}, but at most ${failure.limit} are allowed.`;
+      return `${LIMITS[failure.what] ?? `The limit ${failure.what} is exceeded`}: ${failure.size}, but at most ${failure.limit} are allowed.`;
     case "UnsupportedVersion":
       return `The node speaks protocol versions ${failure.min} to ${failure.max}. Upgrade this client.`;
     case "Uncovered":

@@ -4,6 +4,7 @@
 
 import { randomBytes } from "node:crypto";
 import { hostname } from "node:os";
+import { clearTimeout, setTimeout } from "node:timers";
 import { CALL, checkFlag, checkInteger, checkOptions, NO_METADATA, optionNames, toOptions } from "./arguments.ts";
 import { CLEANUP_MS, type Cluster } from "./cluster/cluster.ts";
 import type { Body } from "./cluster/requests.ts";
@@ -131,7 +132,11 @@ export class Lease implements AsyncDisposable {
     this.#claim = claim;
     this.token = claim.revision;
     // No timer runs while the event loop is blocked, so a signal that the caller has saved must read the clock too.
-    Object.defineProperty(this.#end.signal, "aborted", { get: () => !this.isHeld });
+    Object.defineProperties(this.#end.signal, {
+      aborted: { get: () => !this.isHeld },
+      reason: { get: (): unknown => Reflect.get(AbortSignal.prototype, "reason", this.signal) },
+      throwIfAborted: { value: () => AbortSignal.prototype.throwIfAborted.call(this.signal) },
+    });
     claim.cluster.closed.addEventListener("abort", this.#onClose);
     if (claim.cluster.isClosed) this.#onClose();
     else this.#tick();

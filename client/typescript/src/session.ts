@@ -5,13 +5,14 @@ import { ArgumentError } from "./errors.ts";
 /**
  * Guarantees read-your-writes and monotonic reads through any node. Pass it as `session` to each call.
  *
- * The calls of one session run one at a time, in the order in which they were made. Use a batch or several sessions to send more at once.
+ * A session's requests run one at a time, so use a batch or several sessions to send more at once. Await each call before the next one
+ * if their order matters: `merge`, `upload` and a large `put` take several requests, and a later call may overtake them.
  */
 export class Session {
   /** Opaque bytes. `new Session(token)` continues the session, for example in another process. */
   token: Buffer;
 
-  /** Starts the calls that wait. The first entry is that of the running call. */
+  /** Starts the requests that wait. The first entry is that of the running one. */
   readonly #turns = new Set<() => void>();
 
   constructor(token: Uint8Array = new Uint8Array()) {
@@ -19,7 +20,7 @@ export class Session {
     this.token = Buffer.from(token);
   }
 
-  /** @internal Calls `start` once all earlier calls have left. */
+  /** @internal Calls `start` once all earlier requests have left. */
   enter(start: () => void): void {
     if (this.#turns.add(start).size === 1) start();
   }

@@ -1,6 +1,22 @@
 // Waits that an AbortSignal or a time limit can end.
 
+import { clearTimeout, setTimeout } from "node:timers";
 import { AbortError, KvorumError } from "./errors.ts";
+
+/** A timer that is this late was held up by a blocked event loop. */
+const LATE_MS = 250;
+
+/** Calls `expire` after `ms`. If the event loop was blocked by then, no answer could be read, so the time is granted once more. */
+export function timeLimit(ms: number, expire: () => void): NodeJS.Timeout {
+  const dueAt = performance.now() + ms;
+  let isExtended = false;
+  const timer = setTimeout(() => {
+    if (isExtended || performance.now() < dueAt + LATE_MS) return expire();
+    isExtended = true;
+    timer.refresh();
+  }, ms);
+  return timer;
+}
 
 /** Settles like `promise`, or rejects as soon as the signal is aborted. The work behind the promise continues. */
 export async function unlessAborted<T>(promise: Promise<T>, signal: AbortSignal | undefined): Promise<T> {
@@ -20,7 +36,7 @@ export async function unlessAborted<T>(promise: Promise<T>, signal: AbortSignal 
 /** Settles like `promise`, or returns undefined after `ms`. The work behind the promise continues. */
 export async function within<T>(ms: number, promise: Promise<T>): Promise<T | undefined> {
   const { promise: first, resolve, reject } = Promise.withResolvers<T | undefined>();
-  const timer = setTimeout(resolve, ms, undefined);
+  const timer = timeLimit(ms, () => resolve(undefined));
   promise.then(resolve, reject);
   try {
     return await first;

@@ -291,3 +291,55 @@ test("a signal ends merge and update while their function is pending", async () 
     await assert.rejects(client.bucket("locks")[call]("k", stall, { signal: stop.signal }), { name: "AbortError", notApplied: true });
   }
 });
+
+test("an object that is not plain does not pass for empty options", async () => {
+  await using node = await FakeNode.start(() => {});
+  await using client = await connect(node.endpoint);
+  const bucket = client.bucket();
+  const calls = [Promise.resolve({ ifRevision: 0n }), new Map([["ifRevision", 0n]]), new Date(), /^a/, null].flatMap((given) => [
+    () => bucket.put("k", "v", given as never),
+    () => bucket.put("k", "v", { tags: given as never }),
+    () => bucket.list(given as never).next(),
+    () => bucket.list({ prefix: given as never }).next(),
+    () => bucket.get("k", { allowLarge: given as never }),
+    () => bucket.getVersion("k", 1n, given as never),
+    () => bucket.change("k", { fields: [given as never] }),
+  ]);
+  for (const call of calls) await assert.rejects(call, { name: "ArgumentError" });
+  assert.deepEqual(node.received, []);
+});
+
+test("transferred memory fails one call, and not the process or later calls", async () => {
+  await using node = await FakeNode.start(({ answer }) => answer(putDone()));
+  await using client = await connect(node.endpoint);
+  const [before, during] = [Buffer.alloc(8), Buffer.alloc(8)];
+  before.buffer.transfer();
+  await assert.rejects(client.bucket().put("k", before), { name: "ArgumentError", notApplied: true });
+  const session = new Session();
+  const first = client.bucket().put("k", "v", { session });
+  const waiting = client.bucket().put("k", during, { session });
+  during.buffer.transfer();
+  await assert.rejects(waiting, { name: "ArgumentError", notApplied: true });
+  await first;
+  const { buffer } = createOperationId();
+  assert.throws(() => structuredClone(buffer, { transfer: [buffer as ArrayBuffer] }), { name: "DataCloneError" });
+  await client.bucket().put("k", "v");
+});
+
+test("a test's fake timers do not stop the client", async (t) => {
+  await using node = await FakeNode.start(({ answer }) => answer(putDone()));
+  await using client = await connect(node.endpoint);
+  t.mock.timers.enable();
+  assert.equal((await client.bucket().put("k", "v")).revision, 1n);
+  t.mock.timers.reset();
+});
+
+test("merge takes its options when it is called, and a failed condition can be logged as JSON", async () => {
+  await using node = await FakeNode.start(({ tag, answer }) => answer(tag === TAGS.get ? getDone() : failed(33, 5)));
+  await using client = await connect(node.endpoint);
+  const options = { tags: { of: "first" }, contentType: "" };
+  const merging = client.bucket("locks").merge("k", () => "v", options);
+  options.tags.of = "second";
+  await assert.rejects(merging, (error) => JSON.stringify(error).includes('"revision":"5"'));
+  assert.deepEqual(node.received[1]?.fields[7], [null, [null, [["of", "first"]]]]);
+});

@@ -1,5 +1,6 @@
 import assert from "node:assert/strict";
 import { execFileSync } from "node:child_process";
+import { generateKeyPairSync } from "node:crypto";
 import { cpSync, mkdtempDisposableSync, readFileSync, rmSync, symlinkSync, writeFileSync } from "node:fs";
 import { tmpdir } from "node:os";
 import { join } from "node:path";
@@ -67,7 +68,10 @@ test("only the first source with endpoints is used", async () => {
   const environment = home({ "config.toml": CONFIG, token: `"${TOKEN}"\r\n` });
   const configured = { seeds: [`${ID}@db1:7401`], token: TOKEN, cluster: "prod" };
   assert.deepEqual(await summary({}, environment), configured);
-  assert.deepEqual(await summary({}, { ...environment, KVORUM_ENDPOINTS: "db1:7401" }), configured);
+  assert.deepEqual(await summary({}, { ...environment, KVORUM_ENDPOINTS: "db1:7401" }), {
+    ...configured,
+    seeds: [`${ID}@db1:7401`, "@db1:7401"],
+  });
   const named = await summary({ endpoints: "db2:1, db3:1" }, { ...environment, KVORUM_ENDPOINTS: "db1:7401", KVORUM_TOKEN: TOKEN });
   assert.deepEqual(named, { seeds: ["@db2:1", "@db3:1"], token: "", cluster: undefined });
   assert.equal((await summary({}, {})).seeds[0], "@127.0.0.1:7401");
@@ -111,6 +115,7 @@ test("files are read in every documented encoding", async () => {
 
 test("errors name the setting, and show no secret", async () => {
   const [ca, cert, key] = [pem("authority.pem"), pem("client.pem"), pem("client.key")];
+  const ofOtherType = generateKeyPairSync("ed448").privateKey.export({ format: "pem", type: "pkcs8" });
   const cases: [ConnectOptions, NodeJS.ProcessEnv, RegExp][] = [
     [{ endpoints: TOKEN }, {}, /port from 1 to 65535/],
     [{ endpoints: `ada:${TOKEN}@db1:7401` }, {}, /node id/],
@@ -125,6 +130,9 @@ test("errors name the setting, and show no secret", async () => {
     [{ endpoints: "db1:1", tls: { ca: ca + ca.slice(0, 100) } }, {}, /tls.ca is cut off/],
     [{ endpoints: "db1:1", tls: { ca, crl: revocationList(1) + revocationList(2).slice(0, -23) } }, {}, /tls.crl is cut off/],
     [{ endpoints: "db1:1", tls: { ca, crl: revocationList(1).slice(0, -23) + revocationList(2) } }, {}, /tls.crl is cut off/],
+    [{ endpoints: "db1:1", tls: { ca: ca.replaceAll(/^/gm, "# ") } }, {}, /tls.ca is damaged or commented out/],
+    [{ endpoints: "db1:1", tls: { ca, crl: [revocationList(1), "other.pem"] as never } }, {}, /tls.crl must be a string or bytes/],
+    [{ endpoints: "db1:1", configFile: Buffer.from(key).toString("base64") }, {}, /The key's file cannot be read/],
     [{ endpoint: "db1:1" } as ConnectOptions, {}, /no option "endpoint"/],
     [{}, { KVORUM_ENDPOINTS: "db1:1", KVORUM_TOKEN: `${TOKEN}0` }, /KVORUM_TOKEN is not an access token/],
     [{}, home({ "config.toml": `token_file = ${TOKEN}` }), /config.toml is not valid TOML: see line 1/],
@@ -134,6 +142,7 @@ test("errors name the setting, and show no secret", async () => {
     [{ endpoints: "db1:1", tls: { ca: "authority.pem" } }, {}, /tls.ca must contain PEM text/],
     [{ endpoints: "db1:1", tls: { ca, cert } }, {}, /belong together/],
     [{ endpoints: "db1:1", tls: { ca, cert: ca, key } }, {}, /tls.key is not the key/],
+    [{ endpoints: "db1:1", tls: { ca, cert, key: ofOtherType } }, {}, /tls.key is not the key/],
     [{ endpoints: "db1:1", tls: { ca, crl: ca.replaceAll("CERTIFICATE", "X509 CRL").replace(/\n.*\n/, "\n") } }, {}, /tls.crl is damaged/],
   ];
   for (const [options, environment, expected] of cases) {
@@ -158,6 +167,8 @@ test("a mistake in the config file or the options never leads to the ports of kv
   symlinkSync("missing.toml", path);
   await assert.rejects(summary({}, environment), /cannot be read \(a link/);
   assert.deepEqual((await summary({}, { ...environment, KVORUM_ENDPOINTS: "db1:1" })).seeds, ["@db1:1"]);
+  symlinkSync("unmounted", join(scratch.path, "dangling"));
+  await assert.rejects(summary({}, { HOME: join(scratch.path, "dangling") }), /cannot be read \(a link/);
   // A loop stands in for a directory without permission, which would not stop root.
   symlinkSync("loop", join(scratch.path, "loop"));
   await assert.rejects(summary({}, { HOME: join(scratch.path, "loop") }), /cannot be read \(ELOOP/);
@@ -177,4 +188,36 @@ test("the config file's revocation list applies unless the options have their ow
     return identity?.check(certificate, ID)?.message;
   };
   assert.deepEqual([await verdict(), await verdict(revocationList(8))], ["its certificate is revoked", undefined]);
+});
+
+test("a revocation list that would be skipped is an error", async () => {
+  const [first, second] = [revocationList(1), revocationList(2)];
+  const load = (...parts: (string | Buffer)[]) => {
+    const crl = Buffer.concat(parts.map((part) => Buffer.from(part)));
+    return resolveSettings({ endpoints: "db1:1", tls: { ca: pem("authority.pem"), crl } }, {});
+  };
+  await load("Revoked in Köln\n", first, pem("authority.pem"), second);
+  await assert.rejects(load(first, Buffer.from(second, "utf16le")), /revocation list in tls.crl is damaged/);
+  await assert.rejects(load(Buffer.from(`\ufeff${first}`, "utf16le"), second.padEnd(200)), /revocation list in tls.crl is damaged/);
+  await assert.rejects(load(first, second.replaceAll("-----", "----")), /revocation list in tls.crl is damaged/);
+});
+
+test("an endpoint keeps the stricter of its own transport and the config file's", async () => {
+  const resolve = async (listed: string, named: string) => {
+    const environment = home({ "config.toml": CONFIG.replace(`${ID}@db1:7401`, listed), token: TOKEN });
+    const { seeds, token } = await resolveSettings({}, { ...environment, KVORUM_ENDPOINTS: named });
+    return [seeds[0]?.transport, token];
+  };
+  assert.deepEqual(await resolve("tls://127.0.0.1:1", "127.0.0.1:1"), ["tls", TOKEN]);
+  assert.deepEqual(await resolve("tls://127.0.0.1:1", "plain://127.0.0.1:1"), ["plain", ""]);
+  assert.deepEqual(await resolve(`${ID}@127.0.0.1:1`, `plain://${ID}@127.0.0.1:1`), ["plain", ""]);
+  assert.deepEqual(await resolve(`plain://${ID}@127.0.0.1:1`, "tls://127.0.0.1:1"), ["tls", TOKEN]);
+});
+
+test("with an authority from the options, only the nodes that the config file lists get its token", async () => {
+  const environment = home({ "config.toml": CONFIG, token: TOKEN });
+  const options = { tls: { ca: pem("authority.pem") } };
+  const unlisted = await summary(options, { ...environment, KVORUM_ENDPOINTS: "staging:7401" });
+  assert.deepEqual([unlisted.token, unlisted.cluster], ["", undefined]);
+  assert.equal((await summary(options, { ...environment, KVORUM_ENDPOINTS: "db1:7401" })).token, TOKEN);
 });

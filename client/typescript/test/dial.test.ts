@@ -1,6 +1,7 @@
 // How a connection chooses its transport, and how long it may take.
 
 import assert from "node:assert/strict";
+import { execFileSync } from "node:child_process";
 import dns from "node:dns";
 import { once } from "node:events";
 import { mkdtempDisposableSync, readFileSync } from "node:fs";
@@ -11,8 +12,9 @@ import { test } from "node:test";
 import { rootCertificates } from "node:tls";
 import { parseEndpoint } from "../src/config/endpoint.ts";
 import { connect } from "../src/index.ts";
-import { dial } from "../src/transport/dial.ts";
-import { FakeNode } from "./fake-node.ts";
+import { CONNECT_MS, dial } from "../src/transport/dial.ts";
+import { kvBinary } from "./dev-cluster.ts";
+import { FakeNode, getDone } from "./fake-node.ts";
 import { startSecureNode } from "./secure-node.ts";
 
 test("a node with TLS behind a local tunnel never gets the token in plaintext, even if its certificate is refused", async () => {
@@ -35,12 +37,8 @@ test("a node with TLS behind a local tunnel never gets the token in plaintext, e
 
 test("a slow lookup does not use up the time of the connection", async (t) => {
   await using node = await FakeNode.start(() => {});
-  t.mock.timers.enable({ apis: ["setTimeout"] });
   t.mock.method(dns, "lookup", (_host: string, _options: object, answer: (error: null, found: dns.LookupAddress[]) => void) => {
-    setImmediate(() => {
-      t.mock.timers.tick(10_000);
-      answer(null, [{ address: "127.0.0.1", family: 4 }]);
-    });
+    setTimeout(() => answer(null, [{ address: "127.0.0.1", family: 4 }]), CONNECT_MS + 100);
   });
   const endpoint = { ...parseEndpoint(node.endpoint), host: "localhost" };
   const connection = await dial(endpoint, { identity: undefined, token: "" }, new AbortController().signal);
@@ -58,4 +56,57 @@ test("an HTTP port gets a hint", async () => {
   await once(server.listen(0, "127.0.0.1"), "listening");
   const endpoints = `127.0.0.1:${(server.address() as AddressInfo).port}`;
   for (const tls of [undefined, { ca: rootCertificates[0] ?? "" }]) await assert.rejects(connect({ endpoints, tls }), /not its HTTP port/);
+});
+
+test("a blocked event loop does not use up the time of the connection", async () => {
+  await using node = await FakeNode.start(() => {});
+  const dialling = dial(parseEndpoint(node.endpoint), { identity: undefined, token: "" }, new AbortController().signal);
+  Atomics.wait(new Int32Array(new SharedArrayBuffer(4)), 0, 0, CONNECT_MS + 500);
+  const connection = await dialling;
+  connection.close();
+  assert.equal(connection.cluster, "fake");
+});
+
+test("a certificate of another authority is an error of authentication, and the config file's is the default", async () => {
+  using scratch = mkdtempDisposableSync(join(tmpdir(), "kvorum-"));
+  await using node = await startSecureNode(scratch.path);
+  const other = join(scratch.path, "other");
+  execFileSync(kvBinary(), ["cluster", "init", "--node=n1=127.0.0.1:7400", `--out=${other}`], { stdio: "ignore" });
+  const ca = readFileSync(join(node.client, "authority.pem"));
+  const [cert, key] = ["client.pem", "client.key"].map((name) => readFileSync(join(other, "client", name)));
+  const expected = { name: "UnauthenticatedError", reason: "Wrong", message: /client certificate/ };
+  await assert.rejects(connect({ endpoints: node.endpoint, tls: { ca, cert, key } }), expected);
+  await (await connect({ configFile: join(node.client, "config.toml"), tls: { ca } })).close();
+});
+
+test("a client that has used TLS does not try plaintext during an outage", async () => {
+  using scratch = mkdtempDisposableSync(join(tmpdir(), "kvorum-"));
+  await using node = await startSecureNode(scratch.path);
+  const sent: Buffer[] = [];
+  await using tunnel = createServer((near) => {
+    const far = connectTcp(parseEndpoint(node.endpoint));
+    near.once("data", (chunk: Buffer) => {
+      sent.push(chunk);
+      far.write(chunk);
+      near.pipe(far).pipe(near);
+      if (far.destroyed) near.destroy();
+    });
+    near.on("error", () => far.destroy());
+    far.on("error", () => {}).on("close", () => near.bytesRead > 0 && near.destroy());
+  });
+  await once(tunnel.listen(0, "127.0.0.1"), "listening");
+  const endpoints = `127.0.0.1:${(tunnel.address() as AddressInfo).port}`;
+  await using client = await connect({ endpoints, token: node.token, tls: { ca: readFileSync(join(node.client, "authority.pem")) } });
+  await node[Symbol.asyncDispose]();
+  while (sent.length < 3) await assert.rejects(client.bucket().get("k", { timeoutMs: 300 }));
+  assert.ok(!Buffer.concat(sent).includes(node.token));
+});
+
+test("the memory behind a value holds no secret", async () => {
+  await using node = await FakeNode.start(({ answer }) => answer(getDone([[7, 1], Buffer.from("v")])));
+  await using client = await connect(node.endpoint);
+  // Node.js cuts small buffers from one pool, the token's and the private key's too.
+  const secret = Buffer.from("a secret of the program");
+  const [value] = (await client.bucket().get("k")).values;
+  assert.ok(value && !Buffer.from(value.buffer).includes(secret));
 });

@@ -1,11 +1,14 @@
 // Uploads and downloads that go wrong, against a scripted node.
 
 import assert from "node:assert/strict";
-import { Readable } from "node:stream";
+import { once } from "node:events";
+import { createServer, type IncomingMessage, request } from "node:http";
+import type { AddressInfo } from "node:net";
+import { PassThrough, Readable } from "node:stream";
 import { text } from "node:stream/consumers";
 import { test } from "node:test";
 import { hash16 } from "../src/blake3.ts";
-import { connect, type UploadSource } from "../src/index.ts";
+import { connect, createOperationId, type UploadSource } from "../src/index.ts";
 import { partHash } from "../src/large/pieces.ts";
 import { failed, FakeNode, getDone, putDone, type Received, TAGS } from "./fake-node.ts";
 
@@ -186,4 +189,49 @@ test("a retry whose source fails says so, and stays in doubt", async () => {
   const retry = { operationId: Buffer.alloc(16, 2), retry: true };
   const expected = { name: "SourceError", notApplied: false, operationId: retry.operationId };
   await assert.rejects(client.bucket().upload("k", new Readable().destroy(), retry), expected);
+});
+
+test("a stream that has lost its beginning is refused, whichever package made it", async () => {
+  await using node = await FakeNode.start(({ answer }) => answer(putDone()));
+  await using client = await connect(node.endpoint);
+  const bucket = client.bucket();
+  const refusal = { name: "ArgumentError", message: /Open it again/ };
+  const inner = Readable.from(["v"]);
+  const foreign = { pipe: () => {}, on: () => {}, [Symbol.asyncIterator]: () => inner.iterator() };
+  await bucket.upload("k", foreign);
+  await assert.rejects(bucket.upload("k", foreign), refusal);
+
+  const flowing = new PassThrough().on("data", () => {});
+  const read = once(flowing, "data");
+  flowing.write("lost");
+  await read;
+  await assert.rejects(bucket.upload("k", flowing.end("rest")), refusal);
+
+  const retry = { operationId: createOperationId(), retry: true };
+  await assert.rejects(bucket.upload("k", Readable.from([]), retry), { ...refusal, notApplied: false });
+  await bucket.upload("k", new Blob([]), retry);
+  assert.deepEqual(
+    node.received.map(({ fields }) => String(fields[2])),
+    ["v", ""],
+  );
+});
+
+test("an HTTP server can answer after the upload of a request has failed", async () => {
+  await using node = await FakeNode.start(({ answer }) => answer(failed(33, 5)));
+  await using client = await connect(node.endpoint);
+  await using server = createServer((request, response) => {
+    client
+      .bucket()
+      .upload(request.url?.slice(1) ?? "", request)
+      .catch(() => response.writeHead(507, { connection: "close" }).end());
+  });
+  await once(server.listen(0, "127.0.0.1"), "listening");
+  // An empty key fails before the body is read, and the other in the middle of it.
+  for (const key of ["", "k"]) {
+    const sending = request({ host: "127.0.0.1", port: (server.address() as AddressInfo).port, path: `/${key}`, method: "PUT" });
+    sending.write(VALUE.subarray(0, key === "" ? 1 : MIB + 1));
+    const [response] = (await once(sending, "response")) as [IncomingMessage];
+    sending.on("error", () => {}).destroy();
+    assert.equal(response.statusCode, 507);
+  }
 });

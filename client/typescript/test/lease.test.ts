@@ -98,3 +98,15 @@ test("a saved signal stops a write after the lease's time, even if no timer has 
   await assert.rejects(client.bucket().put("k", "v", { signal }), { name: "AbortError", notApplied: true });
   assert.equal((combined.reason as Error).name, "LeaseLostError");
 });
+
+test("each way to ask a saved signal reads the clock", async (t) => {
+  for (const ask of [(signal: AbortSignal) => signal.throwIfAborted(), (signal: AbortSignal) => assert.ifError(signal.reason)]) {
+    await using node = await FakeNode.start(new Register().serve);
+    await using client = await connect(node.endpoint);
+    const { signal } = await client.bucket("locks").acquireLease("k", { ttlMs: 1_000_000 });
+    ask(signal);
+    const now = t.mock.method(Date, "now", () => new Date().getTime() + 700_001);
+    assert.throws(() => ask(signal), /The lease is lost/);
+    now.mock.restore();
+  }
+});

@@ -1,5 +1,8 @@
 // One timer for all operations of a client. Most operations end long before their time, and a timer for each would cost more than a scan.
 
+// All files import their timers. The global ones may be a test's fakes, which never fire.
+import { clearTimeout, setImmediate, setTimeout } from "node:timers";
+
 /** Wake-ups are rounded up to this, so that many sleepers share a scan. */
 const RESOLUTION_MS = 2;
 

@@ -2,6 +2,7 @@
 //
 // A removed node may report a stale member list. So the members of the newest layout seen are asked first, and the endpoints last.
 
+import { clearTimeout, setTimeout } from "node:timers";
 import { addressOf, type Endpoint } from "../config/endpoint.ts";
 import type { Settings } from "../config/settings.ts";
 import { ConnectionError, KvorumError, RequestError, TimeoutError } from "../errors.ts";
@@ -36,6 +37,8 @@ export class Membership {
   #refreshing: Promise<void> | undefined;
   #timer: NodeJS.Timeout | undefined;
   #isDoubted = false;
+  /** A tunnel whose node is down looks like a port without TLS, and must not get the token in plaintext. */
+  #usesTls = false;
   #spread = Math.floor(Math.random() * 1024);
 
   constructor(settings: Settings, pool: Pool) {
@@ -137,17 +140,18 @@ export class Membership {
 
   #hasUnknownSeed(): boolean {
     const [{ seeds }, { nodes }] = [this.#settings, this.topology];
-    return seeds.length > nodes.size || seeds.some(({ node }) => node !== undefined && !nodes.has(node));
+    return new Set(seeds.map(addressOf)).size > nodes.size || seeds.some(({ node }) => node !== undefined && !nodes.has(node));
   }
 
   async #askSeed(seed: Endpoint, signal: AbortSignal): Promise<ConnectionError | undefined> {
-    const opened = await orError(dial(seed, this.#settings, signal));
+    const opened = await orError(dial(this.#usesTls ? { ...seed, transport: "tls" } : seed, this.#settings, signal));
     if (opened instanceof KvorumError) return opened as ConnectionError;
     this.#cluster ??= opened.cluster;
     if (opened.cluster !== this.#cluster) {
       opened.close();
       return new ConnectionError(`${addressOf(seed)}: the node belongs to the cluster ${opened.cluster}, not ${this.#cluster}`);
     }
+    this.#usesTls ||= !opened.isPlain;
     const connection = this.#pool.adopt(opened);
     const told = await this.#fetch(connection, CONNECT_MS);
     if (told instanceof KvorumError) {

@@ -5,7 +5,7 @@ import { dirname, isAbsolute, sep } from "node:path";
 import { parse, TomlError } from "smol-toml";
 import { ArgumentError } from "../errors.ts";
 import { type Endpoint, isSameEndpoint, parseEndpoint } from "./endpoint.ts";
-import { Identity, type Pem } from "./identity.ts";
+import { Identity, type IdentityTexts, type Pem } from "./identity.ts";
 import { readText, redacted } from "./text.ts";
 
 export interface ConfigFile {
@@ -13,8 +13,8 @@ export interface ConfigFile {
   cluster: string | undefined;
   endpoints: Endpoint[];
   identity: Identity | undefined;
-  /** The revocation list, which also applies to certificates from the options. */
-  crl: Pem | undefined;
+  /** The defaults for an authority from the options. */
+  texts: Omit<IdentityTexts, "ca">;
   tokenFile: string | undefined;
 }
 
@@ -35,14 +35,23 @@ export async function isFile(path: string): Promise<boolean> {
   return (await stat(path).catch(() => undefined))?.isFile() ?? false;
 }
 
+/** What keeps a path from being read, or undefined if there is certainly nothing. A link on the way may lead to an unmounted volume. */
+async function obstacleAt(path: string, mustBeFile: boolean): Promise<string | undefined> {
+  try {
+    const isLink = (await lstat(path)).isSymbolicLink();
+    if (isLink && (await stat(path).catch(() => undefined)) === undefined) return "a link that leads to no file";
+    return mustBeFile ? "not a file" : undefined;
+  } catch (error) {
+    const { code } = error as NodeJS.ErrnoException;
+    return code === "ENOENT" || code === "ENOTDIR" ? await obstacleAt(dirname(path), false) : code;
+  }
+}
+
 /** Fails if the config file may exist, but cannot be read. A local `kv dev` must not take the place of its cluster. */
 export async function checkIsAbsent(path: string): Promise<void> {
-  const code = await lstat(path).then(
-    (found) => (found.isSymbolicLink() ? "a link that leads to no file" : "not a file"),
-    (error: NodeJS.ErrnoException) => error.code,
-  );
-  if (code === "ENOENT" || code === "ENOTDIR") return;
-  throw new ArgumentError(`${path} cannot be read (${code}). Fix that, or name the cluster with endpoints or configFile.`);
+  const reason = await obstacleAt(path, true);
+  if (reason === undefined) return;
+  throw new ArgumentError(`${path} cannot be read (${reason}). Fix that, or name the cluster with endpoints or configFile.`);
 }
 
 async function readToml(path: string): Promise<Record<string, unknown>> {
@@ -92,7 +101,7 @@ export async function readConfigFile(path: string): Promise<ConfigFile> {
     cluster: text("cluster"),
     endpoints: endpointsIn(table.endpoints, path),
     identity: ca && new Identity({ ca, cert, key, crl }),
-    crl,
+    texts: { cert, key, crl },
     tokenFile: file("token_file"),
   };
 }

@@ -3,7 +3,7 @@
 import { createPrivateKey, X509Certificate } from "node:crypto";
 import { checkServerIdentity, createSecureContext, type PeerCertificate, type SecureContext } from "node:tls";
 import { ArgumentError } from "../errors.ts";
-import { pemBlocks } from "./text.ts";
+import { hasSkippedBlock, pemBlocks } from "./text.ts";
 
 /** PEM text, and the option or file that it came from. */
 export interface Pem {
@@ -38,11 +38,11 @@ export class Identity {
     if (!cert !== !key) throw new ArgumentError("A client certificate and its key belong together. Give both, or neither.");
     const roots = certificates(ca);
     const own = cert && key && { cert: certificates(cert).join(""), key: privateKey(key) };
-    try {
-      this.context = createSecureContext({ minVersion: "TLSv1.3", ca: roots, ...own });
-    } catch {
-      throw new ArgumentError(`${key?.origin} is not the key of the certificate in ${cert?.origin}.`);
+    // OpenSSL accepts a key of another type than the certificate's, and then shows no certificate.
+    if (own && !new X509Certificate(own.cert).checkPrivateKey(createPrivateKey(own.key ?? ""))) {
+      throw new ArgumentError(`${key.origin} is not the key of the certificate in ${cert.origin}.`);
     }
+    this.context = createSecureContext({ minVersion: "TLSv1.3", ca: roots, ...own });
     this.#revoked = new Set(crl && revokedSerials(crl));
   }
 
@@ -85,6 +85,11 @@ function revokedSerials(pem: Pem): bigint[] {
     const entries = signed.filter(({ tag }) => tag === DER_SEQUENCE)[2];
     return entries ? derElements(entries.content).map(({ content }) => BigInt(`0x${firstContent(content).toString("hex")}`)) : [];
   });
+  if (hasSkippedBlock(pem.text, "X509 CRL", lists.length)) {
+    throw new ArgumentError(
+      `A revocation list in ${pem.origin} is damaged, or has another encoding. Copy the cluster's revoked.pem again.`,
+    );
+  }
   return lists.flat();
 }
 

@@ -13,7 +13,7 @@ import { bare, decodeText, readText, redacted } from "./text.ts";
 export interface TlsOptions {
   /** The cluster's certificate authority, `authority.pem`. No other root is trusted. */
   ca: string | Uint8Array;
-  /** The client's certificate, `client.pem`. A client with a token needs none. */
+  /** The client's certificate, `client.pem`. A client with a token needs none. The default is the config file's. */
   cert?: string | Uint8Array | undefined;
   /** Its private key, `client.key`. */
   key?: string | Uint8Array | undefined;
@@ -69,16 +69,21 @@ function checkNames(given: unknown, owner: string, names: string[]): void {
   if (unknown !== undefined) throw new ArgumentError(`${owner} has no option "${redacted(unknown)}". Its options are ${names.join(", ")}.`);
 }
 
-function identityOf(tls: TlsOptions, file: ConfigFile | undefined): Identity {
+/** The file's revocation list applies to any node, but its certificate only where its token does. */
+function identityOf(tls: TlsOptions, file: ConfigFile | undefined, trusted: ConfigFile | undefined): Identity {
   checkNames(tls, "tls", TLS_OPTIONS);
   const pem = (name: keyof TlsOptions): Pem | undefined => {
     const [given, origin] = [tls[name], `tls.${name}`];
     if (given === undefined) return undefined;
-    return { origin, text: given instanceof Uint8Array ? decodeText(given, origin) : String(given) };
+    if (typeof given === "string") return { origin, text: given };
+    if (given instanceof Uint8Array) return { origin, text: decodeText(given, origin) };
+    throw new ArgumentError(`${origin} must be a string or bytes. Join several PEM texts into one.`);
   };
   const ca = pem("ca");
   if (ca === undefined) throw new ArgumentError("tls.ca is missing. Pass the contents of the cluster's authority.pem.");
-  return new Identity({ ca, cert: pem("cert"), key: pem("key"), crl: pem("crl") ?? file?.crl });
+  const given = { cert: pem("cert"), key: pem("key") };
+  const { cert, key } = (given.cert ?? given.key) ? given : (trusted?.texts ?? given);
+  return new Identity({ ca, cert, key, crl: pem("crl") ?? file?.texts.crl });
 }
 
 function endpointsOf(given: string | readonly string[]): Endpoint[] {
@@ -104,16 +109,24 @@ async function findSeeds(options: ConnectOptions, variables: NodeJS.ProcessEnv, 
   return { seeds: parseEndpoints(DEV_ENDPOINTS), origin: DEV_ORIGIN };
 }
 
-/** Adds the node id that the file lists for the same address. */
+/** Adds the node id and the transport that the file lists for the same address. The seed's own transport wins. */
 function completed(seed: Endpoint, file: ConfigFile | undefined): Endpoint {
   if (seed.node !== undefined || seed.transport === "plain") return seed;
-  return file?.endpoints.find((listed) => listed.node !== undefined && addressOf(listed) === addressOf(seed)) ?? seed;
+  const listed = file?.endpoints.find((each) => addressOf(each) === addressOf(seed));
+  return listed ? { ...listed, transport: seed.transport ?? listed.transport } : seed;
 }
 
-/** Whether a node may get the file's token: the file lists it, or its certificate is verified before anything is sent. */
-function isTrusted(seed: Endpoint, file: ConfigFile): boolean {
+/** The addresses that got a node id from the file, without it. Another member may have taken an address over. */
+function withoutAddedIds(given: Endpoint[], seeds: Endpoint[]): Endpoint[] {
+  const added = seeds.filter((seed, index) => seed.transport === "tls" && seed.node !== given[index]?.node);
+  return added.map((seed) => ({ ...seed, node: undefined }));
+}
+
+/** Whether a node may get the file's token: the file lists it, or the file's authority verifies it before anything is sent. */
+function isTrusted(seed: Endpoint, file: ConfigFile, usesFileAuthority: boolean): boolean {
   const isVerified = seed.transport === "tls" || (seed.transport === undefined && !isLoopback(seed.host));
-  return isVerified || file.endpoints.some((listed) => isSameEndpoint(listed, seed));
+  const isListed = file.endpoints.some((listed) => isSameEndpoint(listed, seed) && (isVerified || listed.transport !== "tls"));
+  return isListed || (isVerified && usesFileAuthority);
 }
 
 /** @internal */
@@ -125,7 +138,10 @@ export async function resolveSettings(options: ConnectOptions, environment: Node
   const found = await findSeeds(options, variables, file);
   const seeds = found.seeds.map((seed) => completed(seed, file));
   if (seeds.length === 0) throw new ArgumentError(`There is no endpoint in ${found.origin}. Name a node as HOST:PORT.`);
-  const trusted = file && (options.configFile !== undefined || seeds.every((seed) => isTrusted(seed, file))) ? file : undefined;
+  // The file's own seeds include the members that kv has remembered for it.
+  const isForSeeds = (file: ConfigFile) =>
+    found.origin === file.path || seeds.every((seed) => isTrusted(seed, file, options.tls === undefined));
+  const trusted = file && (options.configFile !== undefined || isForSeeds(file)) ? file : undefined;
 
   let token = "";
   if (options.token !== undefined) token = checkToken(options.token, "The option token");
@@ -136,9 +152,9 @@ export async function resolveSettings(options: ConnectOptions, environment: Node
     throw new ArgumentError("An access token needs an explicit endpoint. Pass one, or set KVORUM_ENDPOINTS.");
   }
   return {
-    seeds,
+    seeds: [...seeds, ...withoutAddedIds(found.seeds, seeds)],
     origin: found.origin,
-    identity: options.tls === undefined ? file?.identity : identityOf(options.tls, file),
+    identity: options.tls === undefined ? file?.identity : identityOf(options.tls, file, trusted),
     token,
     cluster: options.cluster ?? trusted?.cluster,
     timeoutMs: checkTimeout(options.timeoutMs ?? 10_000),

@@ -6,6 +6,9 @@ import { ArgumentError } from "../errors.ts";
 
 const FILE_BYTES = 16 * 1024 * 1024;
 
+/** How PEM text begins in base64, as in a Kubernetes secret. */
+const PEM_IN_BASE64 = btoa("-----BEGI");
+
 /** Removes blanks, a byte order mark and one pair of quotes around a text. */
 export function bare(text: string): string {
   const trimmed = text.trim();
@@ -30,7 +33,8 @@ export async function readText(path: string): Promise<string> {
   } catch (error) {
     const { code = "unknown error" } = error as NodeJS.ErrnoException;
     // A setting that names a file may hold the secret itself by mistake.
-    const shown = path.includes("PRIVATE KEY") ? "The key's file" : redacted(path);
+    const isKey = path.includes("PRIVATE KEY") || path.includes(PEM_IN_BASE64);
+    const shown = isKey ? "The key's file" : redacted(path);
     throw new ArgumentError(`${shown} cannot be read (${code}). Check its path and permissions.`);
   }
   if (bytes.length > FILE_BYTES) throw new ArgumentError(`${path} is too large: the limit is 16 MiB.`);
@@ -49,7 +53,19 @@ export function pemBlocks(text: string, origin: string, label: string): { label:
   if ((text.match(/-----(?:BEGIN|END)/g)?.length ?? 0) !== 2 * blocks.length) {
     throw new ArgumentError(`A PEM block in ${origin} is cut off. Copy it again from the cluster's files.`);
   }
-  return blocks
-    .map(([, name = "", body = ""]) => ({ label: name, der: Buffer.from(body.replace(/\\[rn]|[^A-Za-z0-9+/]/g, ""), "base64") }))
-    .filter((block) => block.label.endsWith(label));
+  const wanted = blocks.filter(([, name = ""]) => name.endsWith(label));
+  return wanted.map(([, name = "", body = ""]) => {
+    const digits = body.replace(/\\[rn]|[\s"']/g, "");
+    if (/[^A-Za-z0-9+/=]/.test(digits)) throw new ArgumentError(`The ${label} in ${origin} is damaged or commented out, or is encrypted.`);
+    return { label: name, der: Buffer.from(digits, "base64") };
+  });
+}
+
+/**
+ * Whether a text has traces of more PEM blocks with this label than were found: a damaged first or last line, or a block that was appended
+ * in another encoding. UTF-16 read as UTF-8 has NULs, and two dashes of UTF-8 read as UTF-16 are U+2D2D.
+ */
+export function hasSkippedBlock(text: string, label: string, found: number): boolean {
+  const lines = text.match(new RegExp(`(?:BEGIN|END) ${label}`, "g"))?.length ?? 0;
+  return lines !== 2 * found || text.includes("\0") || text.includes("\u2d2d");
 }

@@ -67,7 +67,7 @@ export async function* piecesOf(location: Location, version: Version, call: Call
       const { bytes } = await next.answer;
       if (next.offset === 0) hashes = [];
       hashes?.push(hash16(bytes));
-      const isCorrupt = hashes && next.offset + next.length === next.part.length && !next.part.hash.equals(partHash(hashes));
+      const isCorrupt = hashes && next.offset + next.length === next.part.length && Buffer.compare(next.part.hash, partHash(hashes)) !== 0;
       if (isCorrupt || bytes.length !== next.length) throw errorOf({ kind: "Damaged" });
       yield bytes;
     }

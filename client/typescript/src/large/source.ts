@@ -28,19 +28,20 @@ export interface Source {
   close(): Promise<void>;
 }
 
-/** @internal */
-export function sourceOf(given: UploadSource): Source {
+/** @internal A retry's stream must not be empty: it is probably a new wrapper around the stream that the first call has used up. */
+export function sourceOf(given: UploadSource, isRetry: boolean): Source {
   if (given instanceof Uint8Array) return bytesSource(toBuffer(given, "A value"));
-  if (given instanceof Blob) return new StreamSource(given.stream());
+  if (given instanceof Blob) return new StreamSource(given.stream(), true);
   if (typeof given === "object" && given !== null && (Symbol.asyncIterator in given || Symbol.iterator in given)) {
-    return new StreamSource(given);
+    return new StreamSource(given, !isRetry);
   }
   throw new ArgumentError(
     `The source must be a stream, an iterable of chunks, a Blob or bytes, not ${typeName(given)}. For a file, use createReadStream(path).`,
   );
 }
 
-function bytesSource(bytes: Buffer): Source {
+/** @internal */
+export function bytesSource(bytes: Buffer): Source {
   return {
     small: (limit) => Promise.resolve(bytes.length <= limit ? bytes : undefined),
     beginPart: (offset) => Promise.resolve(offset < bytes.length),
@@ -53,16 +54,29 @@ function bytesSource(bytes: Buffer): Source {
 /** The streams and iterators that uploads have taken. Read again, they would end without an error, and so store an empty value. */
 const taken = new WeakSet<object>();
 
-/** Whether other code has read a stream to its end, or still holds it. */
-function isSpent(stream: Readable | ReadableStream): boolean {
-  if (stream instanceof Readable) return stream.readableEnded;
-  return stream.locked || (Readable.isDisturbed(stream) && !isReadable(stream) && !isErrored(stream));
+const USED = "The source was already used, and can be read only once. Open it again for each upload, also for a retry.";
+
+/** Packages such as readable-stream, minipass and streamx have stream classes of their own, with only some of these members. */
+type NodeStream = Partial<Readable> & { emittedEnd?: boolean };
+
+function isNodeStream(given: object): given is NodeStream {
+  return "pipe" in given && typeof given.pipe === "function";
+}
+
+/** Whether other code has read a stream to its end, or still reads it. A caller may read a header itself, and upload the rest. */
+function isSpent(stream: NodeStream | ReadableStream): boolean {
+  if (stream instanceof ReadableStream) return stream.locked || (Readable.isDisturbed(stream) && !isReadable(stream) && !isErrored(stream));
+  const hasOtherReader = stream.readableFlowing === true || (stream.listenerCount?.("data") ?? 0) > 0;
+  return Boolean(stream.readableEnded || stream.emittedEnd || (stream.readableDidRead && hasOtherReader));
+}
+
+/** Destroying the request that an HTTP server has received would close the connection on which the server must answer. */
+function isServerRequest(stream: NodeStream): boolean {
+  return "httpVersion" in stream && "method" in stream && typeof stream.method === "string";
 }
 
 function take(once: object, isUsed = false): void {
-  if (isUsed || taken.has(once)) {
-    throw new ArgumentError("The source was already used, and can be read only once. Open it again for each upload, also for a retry.");
-  }
+  if (isUsed || taken.has(once)) throw new ArgumentError(USED);
   taken.add(once);
 }
 
@@ -82,6 +96,7 @@ function chunksOf(given: AsyncIterable<Bytes> | Iterable<Bytes>): AsyncIterator<
 
 class StreamSource implements Source {
   readonly #given: object;
+  readonly #mayBeEmpty: boolean;
   readonly #chunks: AsyncIterator<Bytes> | Iterator<Bytes>;
   /** Bytes that the stream has given, and that are not read yet. */
   readonly #unread: Buffer[] = [];
@@ -92,18 +107,20 @@ class StreamSource implements Source {
   /** Without a writable temporary directory an upload still works, but it cannot repeat a part. */
   #canSpool = true;
 
-  constructor(given: AsyncIterable<Bytes> | Iterable<Bytes>) {
+  constructor(given: AsyncIterable<Bytes> | Iterable<Bytes>, mayBeEmpty: boolean) {
     this.#given = given;
-    if (given instanceof Readable || given instanceof ReadableStream) take(given, isSpent(given));
+    this.#mayBeEmpty = mayBeEmpty;
+    if (isNodeStream(given) || given instanceof ReadableStream) take(given, isSpent(given));
     this.#chunks = chunksOf(given);
     take(this.#chunks);
     // The iterator reports the error. Without a listener, an error before or after the iteration would end the process.
-    if (given instanceof Readable) given.on("error", () => {});
+    if (isNodeStream(given)) given.on?.("error", () => {});
   }
 
   async small(limit: number, signal: AbortSignal): Promise<Buffer | undefined> {
     const room = Buffer.allocUnsafe(limit + 1);
     const head = room.subarray(0, await this.#fill(room, signal));
+    if (head.length === 0 && !this.#mayBeEmpty) throw new ArgumentError(`${USED} To retry an empty value, pass empty bytes.`);
     if (head.length > 0) this.#unread.unshift(head);
     return head.length <= limit ? head : undefined;
   }
@@ -132,7 +149,7 @@ class StreamSource implements Source {
   }
 
   async close(): Promise<void> {
-    if (this.#given instanceof Readable) this.#given.destroy();
+    if (isNodeStream(this.#given) && !isServerRequest(this.#given)) this.#given.destroy?.();
     // This is not awaited, because a generator that waits for input ends only when that input comes.
     Promise.try(() => this.#chunks.return?.()).catch(() => {});
     await this.#spool?.close();

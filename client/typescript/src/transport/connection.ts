@@ -1,7 +1,7 @@
 // A pipelined connection to one node: a greeting, then requests whose responses arrive in any order.
 
 import type { OnReadOpts, Socket } from "node:net";
-import { ConnectionError, KvorumError, ProtocolError, TimeoutError } from "../errors.ts";
+import { ArgumentError, ConnectionError, KvorumError, ProtocolError, TimeoutError } from "../errors.ts";
 import { errorOf, tooLarge } from "../failures.ts";
 import { within } from "../waiting.ts";
 import { decodeBody, encodeBody, FRAME_BYTES, FrameReader, FrameWriter } from "../wire/frames.ts";
@@ -144,10 +144,10 @@ export class Connection {
 
   #transmit(exchange: Exchange, hasWaited: boolean): void {
     const requestId = this.#sent.add(exchange);
-    const body = encodeBody(requestId, encodeRequest(exchange.request(hasWaited)));
-    if (body.length > FRAME_BYTES) {
+    const body = frameOf(requestId, exchange.request(hasWaited));
+    if (body instanceof KvorumError) {
       this.#sent.take(requestId);
-      exchange.onAnswer(tooLarge("Batch", body.length, FRAME_BYTES));
+      exchange.onAnswer(body);
       return;
     }
     exchange.requestId = requestId;
@@ -176,6 +176,16 @@ export class Connection {
     if (exchange === undefined) return;
     exchange.onAnswer(answerIn(choice));
     this.#useRoom();
+  }
+}
+
+/** This may run in a timer, where an exception would end the process. */
+function frameOf(requestId: number, request: Request): Uint8Array | KvorumError {
+  try {
+    const body = encodeBody(requestId, encodeRequest(request));
+    return body.length > FRAME_BYTES ? tooLarge("Batch", body.length, FRAME_BYTES) : body;
+  } catch (cause) {
+    return new ArgumentError("The request cannot be encoded. Do not transfer or resize a key or value before its call ends.", { cause });
   }
 }
 

@@ -2,11 +2,14 @@
 
 import { once } from "node:events";
 import { connect as connectTcp, isIP, type OnReadOpts, type Socket } from "node:net";
+import { clearTimeout } from "node:timers";
 import { connect as connectTls, type ConnectionOptions, TLSSocket } from "node:tls";
 import { addressOf, type Endpoint, isLoopback } from "../config/endpoint.ts";
 import { certifiedNode, type Identity, serverName } from "../config/identity.ts";
 import { ConnectionError, RequestError } from "../errors.ts";
 import { errorOf, NOT_READ } from "../failures.ts";
+import { timeLimit } from "../waiting.ts";
+import type { AccessRefusal } from "../wire/messages.ts";
 import { MalformedError } from "../wire/read.ts";
 import { Connection, NO_GREETING } from "./connection.ts";
 
@@ -18,6 +21,18 @@ const LOOKUP_MS = 12_000;
 
 /** How a handshake fails if the port closes the connection, or answers in another protocol. */
 const NO_TLS_CODES = /^(?:ECONNRESET|EPIPE|ERR_SSL_(?:WRONG_VERSION_NUMBER|PACKET_LENGTH_TOO_LONG|UNEXPECTED_EOF_WHILE_READING))$/;
+
+const CERTIFICATE_ALERTS: Record<string, AccessRefusal> = {
+  CERTIFICATE_REVOKED: "Revoked",
+  CERTIFICATE_EXPIRED: "Expired",
+  CERTIFICATE_REQUIRED: "Nothing",
+  BAD_CERTIFICATE: "Wrong",
+  UNSUPPORTED_CERTIFICATE: "Wrong",
+  CERTIFICATE_UNKNOWN: "Wrong",
+  UNKNOWN_CA: "Wrong",
+  // This one answers a certificate from another authority of the same name.
+  DECRYPT_ERROR: "Wrong",
+};
 
 class NoTlsError extends Error {}
 
@@ -47,10 +62,17 @@ export async function dial(endpoint: Endpoint, { identity, token }: Credentials,
     if (!mayBePlain) throw new Error(`TLS needs the cluster's authority.pem: pass the option tls or configFile. ${NOT_READ}`);
     return await open((onread) => connectTcp({ host: endpoint.host, port: endpoint.port, onread }), endpoint, token, signal);
   } catch (error) {
-    const isRevoked = (error as NodeJS.ErrnoException).code?.endsWith("ALERT_CERTIFICATE_REVOKED");
-    const refusal = error instanceof RequestError ? error : isRevoked ? errorOf({ kind: "Unauthenticated", reason: "Revoked" }) : undefined;
-    throw new ConnectionError(`${addressOf(endpoint)}: ${refusal?.message ?? reasonOf(error as Error)}`, refusal);
+    const refusal = error instanceof RequestError ? error : certificateRefusal(error as Error);
+    const mayBeDev = error instanceof NoTlsError && isLocal && endpoint.node !== undefined;
+    const advice = mayBeDev ? ". For kv dev, leave out the node id" : "";
+    throw new ConnectionError(`${addressOf(endpoint)}: ${refusal?.message ?? reasonOf(error as Error)}${advice}`, refusal);
   }
+}
+
+/** The error for a node's alert about the client's certificate. */
+function certificateRefusal({ code = "" }: NodeJS.ErrnoException): RequestError | undefined {
+  const reason = CERTIFICATE_ALERTS[code.split("_ALERT_")[1] ?? ""];
+  return reason === undefined ? undefined : errorOf({ kind: "Unauthenticated", reason });
 }
 
 function reasonOf({ message, code = "" }: NodeJS.ErrnoException): string {
@@ -96,7 +118,7 @@ async function open(
   const connection = new Connection(createSocket);
   const { socket } = connection;
   const abort = () => socket.destroy(new Error(CANCELLED));
-  const limit = (ms: number, missing: string) => setTimeout(() => socket.destroy(new Error(`no ${missing} within ${ms} ms`)), ms);
+  const limit = (ms: number, missing: string) => timeLimit(ms, () => socket.destroy(new Error(`no ${missing} within ${ms} ms`)));
   let timer = isIP(endpoint.host) === 0 ? limit(LOOKUP_MS, "address for the name") : limit(CONNECT_MS, "answer");
   const onLookup = () => {
     clearTimeout(timer);

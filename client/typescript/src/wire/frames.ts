@@ -1,5 +1,7 @@
 // Frames, as in section 3 of the specification: a length of four bytes, then the array [tag, request id, field, ...].
 
+import { setImmediate } from "node:timers";
+import { markAsUntransferable } from "node:worker_threads";
 import { Decoder, Encoder } from "@msgpack/msgpack";
 import * as read from "./read.ts";
 
@@ -7,7 +9,7 @@ export const FRAME_BYTES = 16 * 1024 * 1024;
 
 const LENGTH_BYTES = 4;
 
-/** Small frames are collected in buffers of this size, so that one write sends many. */
+/** Small frames share buffers of this size, so that one allocation and one write serve many. */
 const SLAB_BYTES = 64 * 1024;
 
 /** The protocol has no extension types. The default codec would test every array and byte string for being a date. */
@@ -59,6 +61,8 @@ export class FrameReader {
   #rest: Buffer | undefined;
   #body: Buffer | undefined;
   #filled = 0;
+  /** The unused end of a buffer. */
+  #slab: Buffer = Buffer.alloc(0);
   readonly #deliver: (body: Buffer) => void;
 
   constructor(deliver: (body: Buffer) => void) {
@@ -73,7 +77,8 @@ export class FrameReader {
   push(received: Buffer): void {
     const unread = received.subarray(this.#fill(received, 0));
     // One copy serves all the small frames of a chunk.
-    const chunk = this.#rest ? Buffer.concat([this.#rest, unread]) : Buffer.from(unread);
+    const chunk = this.#allocate((this.#rest?.length ?? 0) + unread.length);
+    unread.copy(chunk, this.#rest?.copy(chunk) ?? 0);
     let at = 0;
     while (chunk.length - at >= LENGTH_BYTES) {
       const length = chunk.readUInt32BE(at);
@@ -83,12 +88,24 @@ export class FrameReader {
         this.#deliver(chunk.subarray(at, at + length));
         at += length;
       } else {
-        this.#body = Buffer.allocUnsafe(length);
+        this.#body = this.#allocate(length);
         this.#filled = 0;
         at = this.#fill(chunk, at);
       }
     }
     this.#rest = at < chunk.length ? chunk.subarray(at) : undefined;
+  }
+
+  /** Values are views of this memory. In the pool of Node.js, they would share it with the token and the private key. */
+  #allocate(length: number): Buffer {
+    if (length > SLAB_BYTES / 4) return Buffer.allocUnsafeSlow(length);
+    if (length > this.#slab.length) {
+      this.#slab = Buffer.alloc(SLAB_BYTES);
+      markAsUntransferable(this.#slab.buffer);
+    }
+    const room = this.#slab.subarray(0, length);
+    this.#slab = this.#slab.subarray(length);
+    return room;
   }
 
   /** Continues a body that spans several chunks. Returns the position after the bytes that it took. */

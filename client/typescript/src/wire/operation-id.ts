@@ -1,6 +1,7 @@
 // Operation ids, as in section 21 of the specification: 9 random bytes, then the time in microseconds.
 
 import { randomFillSync } from "node:crypto";
+import { markAsUntransferable } from "node:worker_threads";
 
 const ID_BYTES = 16;
 const TIME_AT = 9;
@@ -16,6 +17,7 @@ let lastUs = 0;
 export function createOperationId(): Buffer {
   if (used === drawn.length) {
     drawn = randomFillSync(Buffer.allocUnsafeSlow(IDS_PER_DRAW * ID_BYTES));
+    markAsUntransferable(drawn.buffer);
     used = 0;
   }
   const id = drawn.subarray(used, used + ID_BYTES);
