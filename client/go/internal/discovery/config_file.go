@@ -22,6 +22,8 @@ import (
 type configFile struct {
 	path      string
 	endpoints []transport.Endpoint
+	// members are the other endpoints that kv has remembered for this file.
+	members   []transport.Endpoint
 	identity  transport.IdentityFiles
 	tokenFile string
 	cluster   string
@@ -55,6 +57,7 @@ func readConfigFile(named string) (*configFile, error) {
 	if err := file.parse(text); err != nil {
 		return nil, fmt.Errorf("%s: %w", file.path, err)
 	}
+	file.members = file.rememberedMembers()
 	return file, nil
 }
 
@@ -177,21 +180,32 @@ func (f *configFile) completeIdentity(given transport.IdentityFiles) transport.I
 }
 
 // withNodeIDs gives each bare endpoint the node id that the file lists for its address.
-func (f *configFile) withNodeIDs(endpoints []transport.Endpoint) []transport.Endpoint {
-	completed := slices.Clone(endpoints)
+// Another member may have taken over such an address, so anyNode has these endpoints again, without the id and for TLS only.
+func (f *configFile) withNodeIDs(endpoints []transport.Endpoint) (completed, anyNode []transport.Endpoint) {
+	completed = slices.Clone(endpoints)
 	for index, endpoint := range endpoints {
 		same := slices.IndexFunc(f.endpoints, func(listed transport.Endpoint) bool { return listed.Address() == endpoint.Address() })
-		if same >= 0 && endpoint.Security == transport.Either {
-			completed[index] = f.endpoints[same]
+		if same < 0 || endpoint.Security != transport.Either {
+			continue
+		}
+		if completed[index] = f.endpoints[same]; completed[index].NamesNode() {
+			endpoint.Security = transport.TLS
+			anyNode = append(anyNode, endpoint)
 		}
 	}
-	return completed
+	return completed, anyNode
 }
 
-// isForeign reports whether the file does not list an endpoint, and the node there may stay unverified.
-func (f *configFile) isForeign(endpoint transport.Endpoint) bool {
-	isVerified := endpoint.Security == transport.TLS || f.identity.CA != "" && !endpoint.IsLoopback()
-	return !isVerified && !slices.Contains(f.endpoints, endpoint)
+// covers reports whether the file's token and cluster name apply to all endpoints: it lists each, or its authority verifies the node.
+func (f *configFile) covers(endpoints []transport.Endpoint, hasOtherCA bool) bool {
+	for _, endpoint := range endpoints {
+		needsTLS := endpoint.Security == transport.TLS || f.identity.CA != "" && !endpoint.IsLoopback()
+		isVerified := needsTLS && !hasOtherCA
+		if !isVerified && !slices.Contains(f.endpoints, endpoint) && !slices.Contains(f.members, endpoint) {
+			return false
+		}
+	}
+	return true
 }
 
 // rememberedMembers returns the other members that kv has saved for this file, unless its endpoints have changed since.
@@ -215,9 +229,6 @@ func (f *configFile) rememberedMembers() []transport.Endpoint {
 }
 
 func (f *configFile) readToken() (string, error) {
-	if f.tokenFile == "" {
-		return "", nil
-	}
 	text, err := textfile.Read(f.tokenFile)
 	if err != nil {
 		return "", fmt.Errorf("the token_file of %s: %w", f.path, err)

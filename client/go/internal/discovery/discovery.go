@@ -1,7 +1,8 @@
 // Package discovery finds the cluster as kv does: from KVORUM_ENDPOINTS, then the config file, then the ports of kv dev.
 //
 // Only the first source with endpoints is used. Mixing sources would let a forgotten config file send a test's writes to production.
-// The config file always supplies the certificates. Its cluster name and token apply only to nodes that it lists or that are verified.
+// The config file always supplies the certificates. Its cluster name and token apply only to nodes that it lists, or that its own
+// authority verifies.
 package discovery
 
 import (
@@ -54,16 +55,23 @@ func Complete(given Settings, path string) (found Settings, err error) {
 			return found, err
 		}
 	}
-	found.Endpoints = file.withNodeIDs(found.Endpoints)
+	completed, anyNode := file.withNodeIDs(found.Endpoints)
+	found.Endpoints = slices.Concat(completed, anyNode)
 	if found.Token == "" && len(given.Endpoints) == 0 {
 		if found.Token, err = parseToken(os.Getenv(tokenVariable)); err != nil {
 			return found, fmt.Errorf("%s: %w", tokenVariable, err)
 		}
 	}
-	if path != "" || !slices.ContainsFunc(found.Endpoints, file.isForeign) {
+	// Another authority than the file's may verify the nodes of another cluster.
+	hasOtherCA := path == "" && given.Identity.CA != ""
+	if path != "" || file.covers(completed, hasOtherCA) {
 		found.Cluster = cmp.Or(found.Cluster, file.cluster)
-		if found.Token == "" {
+		if found.Token == "" && file.tokenFile != "" {
 			found.Token, err = file.readToken()
+			if hasOtherCA {
+				// Without its id, a node is not one that the file lists.
+				found.Endpoints = completed
+			}
 		}
 	}
 	if found.Token != "" && found.Origin == devOrigin {
@@ -88,7 +96,7 @@ func findEndpoints(file *configFile) (endpoints []transport.Endpoint, origin str
 		return nil, "", file.unreadable
 	}
 	if len(file.endpoints) > 0 {
-		return slices.Concat(file.endpoints, file.rememberedMembers()), file.path, nil
+		return slices.Concat(file.endpoints, file.members), file.path, nil
 	}
 	for port := uint16(7401); port < 7501; port += 10 {
 		endpoints = append(endpoints, transport.Endpoint{Host: "127.0.0.1", Port: port})

@@ -74,10 +74,34 @@ func TestRememberedMembersCountUntilTheEndpointsAreEdited(t *testing.T) {
 func TestTheFilesTokenGoesOnlyToListedOrVerifiedNodes(t *testing.T) {
 	files := map[string]string{"config.toml": config, "token": token}
 	setUp(t, "127.0.0.1:1, db5:5", "", files)
-	expect(t, Settings{}, "", listed+",db5:5", token, "prod")
+	expect(t, Settings{}, "", listed+",db5:5,tls://127.0.0.1:1", token, "prod")
 	folder := setUp(t, "127.0.0.1:5", "", files)
 	expect(t, Settings{}, "", "127.0.0.1:5", "", "")
 	expect(t, Settings{}, filepath.Join(folder, "config.toml"), "127.0.0.1:5", token, "prod")
+}
+
+func TestAGivenAuthorityDoesNotVouchForTheFilesToken(t *testing.T) {
+	members := "configured = ['" + listed + "']\nmembers = ['" + remembered + "']"
+	files := map[string]string{"config.toml": config, "token": token, "config.toml.members": members}
+	given := Settings{Identity: transport.IdentityFiles{CA: "staging.pem"}}
+	for _, unlisted := range []string{"db5:5", "tls://127.0.0.1:5", "tls://127.0.0.1:1", listed + ",db5:5"} {
+		folder := setUp(t, unlisted, "", files)
+		expect(t, given, "", unlisted, "", "")
+		expect(t, given, filepath.Join(folder, "config.toml"), unlisted, token, "prod")
+	}
+	setUp(t, "", "", files)
+	expect(t, given, "", listed+","+remembered, token, "prod")
+	setUp(t, "127.0.0.1:1", "", files)
+	expect(t, given, "", listed, token, "prod")
+}
+
+func TestACompletedEndpointIsAlsoTriedWithoutItsNodeID(t *testing.T) {
+	const both = listed + ",tls://127.0.0.1:1"
+	setUp(t, "127.0.0.1:1", "", map[string]string{"config.toml": config, "token": token})
+	expect(t, Settings{}, "", both, token, "prod")
+	expect(t, Settings{Identity: transport.IdentityFiles{CA: "own.pem"}, Token: token}, "", both, token, "prod")
+	t.Setenv(endpointsVariable, listed)
+	expect(t, Settings{}, "", listed, token, "prod")
 }
 
 func TestGivenEndpointsIgnoreTheEnvironment(t *testing.T) {
