@@ -70,6 +70,9 @@ func TestAClientInASynctestBubbleSharesNothingWithOthers(t *testing.T) {
 			must(bucket.Get(t.Context(), "k"))
 		}
 	}
+	// Two collections empty every pool, so that the bubble makes timers of its own.
+	runtime.GC()
+	runtime.GC()
 	synctest.Test(t, get)
 	get(t)
 }
