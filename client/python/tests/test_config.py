@@ -1,6 +1,7 @@
 """A program finds its cluster where ``kv`` finds it, however the files were saved, and no error shows a secret."""
 
 import asyncio
+import base64
 import codecs
 from pathlib import Path
 from typing import Any
@@ -10,6 +11,7 @@ from scripted import Node
 
 import kvorum
 from kvorum import aio, config, messages
+from kvorum.endpoint import _revoked_serials
 
 TOKEN = "kvorum_" + "1" * 16 + "_" + "a" * 64
 ID = "00ab00000000000000000000000000ff"
@@ -70,7 +72,7 @@ def test_the_file_is_taken_however_it_was_saved(home: Path, monkeypatch: pytest.
         found = config.find()
         assert (endpoints(), found.token) == ([f"{ID}@h:7401"], TOKEN)
     monkeypatch.setenv("KVORUM_ENDPOINTS", "h:7401")
-    assert endpoints() == [f"{ID}@h:7401"], "the file knows the id of the node at this address"
+    assert endpoints() == [f"{ID}@h:7401", "h:7401"], "with the file's id, and for a node that took the address over"
     assert config.find().token == TOKEN
     monkeypatch.setenv("KVORUM_ENDPOINTS", "127.0.0.1:7401")
     assert config.find().token == "", "the file's token is not for other nodes"
@@ -161,3 +163,34 @@ def test_the_members_that_kv_remembers_count_while_the_file_lists_the_same_endpo
     assert endpoints() == [f"{ID}@h:1", f"{ID}@h:2"]
     (home / "config.toml").write_text('endpoints = ["other:1"]\nca = "authority.pem"')
     assert endpoints() == ["other:1"]
+
+
+def test_a_directory_or_a_dangling_link_does_not_lead_to_kv_dev(home: Path) -> None:
+    (home / "config.toml").mkdir()
+    with pytest.raises(ValueError, match="cannot be read"):
+        endpoints()
+    (home / "config.toml").rmdir()
+    home.rmdir()
+    home.symlink_to("unmounted")
+    with pytest.raises(ValueError, match="cannot be read"):
+        endpoints()
+
+
+def test_a_node_id_does_not_make_a_plaintext_endpoint_verified(home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    (home / "config.toml").write_text(f'endpoints = ["{ID}@127.0.0.1:1"]\ntoken_file = "token"')
+    (home / "token").write_text(TOKEN)
+    for scheme, token in (("tls", TOKEN), ("plain", "")):
+        monkeypatch.setenv("KVORUM_ENDPOINTS", f"{scheme}://{ID}@127.0.0.1:1")
+        assert config.find().token == token
+
+
+def test_a_revocation_list_that_would_be_skipped_is_an_error(tmp_path: Path) -> None:
+    der = bytes([0x30, 13, 0x30, 11, 0x30, 0, 0x30, 0, 0x30, 5, 0x30, 3, 2, 1, 7])
+    text = f"-----BEGIN X509 CRL-----\n{base64.b64encode(der).decode()}\n-----END X509 CRL-----\n"
+    path = tmp_path / "revoked.pem"
+    path.write_text(text + text)
+    assert _revoked_serials(path) == {7}
+    for second in (text.encode("utf-16"), text.replace("-----", "----").encode(), text[24:].encode()):
+        path.write_bytes(text.encode() + second)
+        with pytest.raises(ValueError, match="a revocation list is damaged"):
+            _revoked_serials(path)

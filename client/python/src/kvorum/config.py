@@ -8,7 +8,6 @@ only to nodes that it lists or whose certificate is verified.
 import contextlib
 import os
 import re
-import stat
 import tomllib
 from collections.abc import Iterator
 from dataclasses import dataclass, field
@@ -44,8 +43,10 @@ def find() -> Found:
     :raises ValueError: names the variable or file, and what is wrong with it. Never a secret.
     """
     path = _config_path()
-    config = _Config.read(path) if path and _may_exist(path) else _Config()
     named = os.environ.get(ENDPOINTS, "")
+    config = _Config()
+    if path and (path.is_file() or (not bare(named) and _may_exist(path))):
+        config = _Config.read(path)
     if bare(named):
         with _errors_name(ENDPOINTS):
             endpoints, origin = Endpoint.parse_all(named), ENDPOINTS
@@ -55,11 +56,14 @@ def find() -> Found:
         raise ValueError(f"{path} lists no endpoints: add some, or set {ENDPOINTS}")
     else:
         endpoints, origin = [Endpoint("127.0.0.1", port) for port in _DEV_PORTS], _DEV_ORIGIN
-    endpoints = [config.complete(endpoint) for endpoint in endpoints]
+    given, endpoints = endpoints, [config.complete(endpoint) for endpoint in endpoints]
     # Beyond loopback nothing is sent before the node's certificate is verified.
     is_for_these = all(
-        each.node or each in config.endpoints or (config.identity and not each.is_loopback) for each in endpoints
+        config.lists(each) or (not each.plain and (each.node or (config.identity and not each.is_loopback)))
+        for each in endpoints
     )
+    # Another member may have taken an address over. A loopback address without an id would be tried in plaintext.
+    endpoints += [each for each in given if each not in endpoints and not each.is_loopback]
     if token := bare(os.environ.get(TOKEN, "")):
         with _errors_name(TOKEN):
             check_token(token)
@@ -115,6 +119,10 @@ class _Config:
         endpoints = [Endpoint.parse(str(text)) for text in raw.get("endpoints", [])]
         return cls(path, endpoints, identity, files.get("token_file"), raw.get("cluster"))
 
+    def lists(self, endpoint: Endpoint) -> bool:
+        """Whether the file has this endpoint, with the same transport."""
+        return any(known == endpoint and known.is_plain == endpoint.is_plain for known in self.endpoints)
+
     def complete(self, endpoint: Endpoint) -> Endpoint:
         """An endpoint with the node id that the file knows for the same address."""
         if endpoint.node or endpoint.plain:
@@ -160,9 +168,13 @@ def _config_path() -> Path | None:
 def _may_exist(path: Path) -> bool:
     """A config file that cannot be read is an error, because a local ``kv dev`` must not take the place of its cluster."""
     try:
-        return stat.S_ISREG(path.stat().st_mode)
-    except OSError as error:
-        return isinstance(error, PermissionError) or path.is_symlink()
+        path.lstat()
+    except FileNotFoundError, NotADirectoryError:
+        # A link may lead to a volume that is not mounted.
+        return any(parent.is_symlink() and not parent.exists() for parent in path.parents)
+    except OSError:
+        return True
+    return True
 
 
 def _read(path: Path) -> str:

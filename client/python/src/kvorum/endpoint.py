@@ -190,9 +190,13 @@ def _errors_name(*files: str | Path | None) -> Iterator[None]:
 
 def _revoked_serials(path: Path) -> set[int]:
     """The serial numbers in a file of revocation lists. OpenSSL's own check would refuse every node of an authority that has no list."""
-    lists = re.findall(rb"-----BEGIN X509 CRL-----(.*?)-----END X509 CRL-----", path.read_bytes(), re.DOTALL)
+    pem = path.read_bytes()
+    lists = re.findall(rb"-----BEGIN X509 CRL-----(.*?)-----END X509 CRL-----", pem, re.DOTALL)
     if not lists:
         raise ValueError(f"{path}: there is no revocation list in it: PEM from BEGIN X509 CRL is expected")
+    # The pattern skips a list whose first or last line is damaged, or that was appended in UTF-16.
+    if pem.count(b"CRL-") != 2 * len(lists) or b"\0" in pem:
+        raise ValueError(f"{path}: a revocation list is damaged, or has another encoding: copy the file again")
     serials: set[int] = set()
     try:
         for text in lists:
