@@ -34,6 +34,7 @@ type Config struct {
 	// CertificateFile and KeyFile hold a client certificate and its private key in PEM.
 	CertificateFile, KeyFile string
 	// RevokedFile is a copy of the authority's revoked.pem. The nodes on that list are refused.
+	// It may contain only whole X509 CRL blocks and plain text.
 	RevokedFile string
 	// Token is an access token, in place of a certificate.
 	Token string

@@ -44,14 +44,27 @@ func Read(path string) (string, error) {
 		return "", err
 	case len(raw) > mostBytes:
 		return "", fmt.Errorf("%s is too large: the limit is 16 MiB", path)
+	}
+	return decode(path, raw)
+}
+
+func decode(path string, raw []byte) (string, error) {
+	var order binary.ByteOrder
+	switch {
+	case utf8.Valid(raw):
+		return strings.TrimPrefix(string(raw), string(byteOrderMark)), nil
 	case len(raw)%2 == 0 && bytes.HasPrefix(raw, []byte{0xff, 0xfe}):
-		return fromUTF16(raw[2:], binary.LittleEndian), nil
+		order = binary.LittleEndian
 	case len(raw)%2 == 0 && bytes.HasPrefix(raw, []byte{0xfe, 0xff}):
-		return fromUTF16(raw[2:], binary.BigEndian), nil
-	case !utf8.Valid(raw):
+		order = binary.BigEndian
+	default:
 		return "", fmt.Errorf("%s is not text: save it as UTF-8", path)
 	}
-	return strings.TrimPrefix(string(raw), string(byteOrderMark)), nil
+	// PEM that was appended in UTF-8 would decode to other characters, and pass as a comment.
+	if bytes.Contains(raw, []byte("-BEGIN")) {
+		return "", fmt.Errorf("%s mixes UTF-16 and UTF-8: save all of it as UTF-8", path)
+	}
+	return fromUTF16(raw[2:], order), nil
 }
 
 func fromUTF16(raw []byte, order binary.ByteOrder) string {
@@ -62,15 +75,17 @@ func fromUTF16(raw []byte, order binary.ByteOrder) string {
 	return string(utf16.Decode(units))
 }
 
-// ReadPEM reads a PEM file that may be indented, quoted, or on one line.
-func ReadPEM(path string) ([]byte, error) {
-	const mark = "-----"
+// ReadPEM reads a PEM file, and replaces the escapes of line breaks that it has if it is on one line.
+func ReadPEM(path string) (string, error) {
 	text, err := Read(path)
-	if err != nil {
-		return nil, err
-	}
+	return strings.NewReplacer(`\r`, "", `\n`, "\n").Replace(text), err
+}
+
+// TidyPEM prepares a text for the PEM decoder. It may be indented, quoted, or have spaces in place of line breaks.
+func TidyPEM(text string) []byte {
+	const mark = "-----"
 	var tidy bytes.Buffer
-	for part := range strings.SplitSeq(strings.NewReplacer(`\r`, "", `\n`, "\n").Replace(text), mark) {
+	for part := range strings.SplitSeq(text, mark) {
 		if strings.HasPrefix(part, "BEGIN ") || strings.HasPrefix(part, "END ") {
 			tidy.WriteString(mark + part + mark + "\n")
 			continue
@@ -79,7 +94,7 @@ func ReadPEM(path string) ([]byte, error) {
 			tidy.WriteString(line + "\n")
 		}
 	}
-	return tidy.Bytes(), nil
+	return tidy.Bytes()
 }
 
 // IsBlank reports whether a character is white space or a byte order mark.

@@ -6,15 +6,19 @@ import (
 	"crypto/tls"
 	"crypto/x509"
 	"crypto/x509/pkix"
+	"encoding/binary"
 	"encoding/pem"
 	"math/big"
 	"net"
 	"os"
 	"path/filepath"
+	"slices"
+	"strconv"
 	"strings"
 	"sync/atomic"
 	"testing"
 	"time"
+	"unicode/utf16"
 
 	"kvorum.internal/kvorum.git/client/go/internal/wire"
 )
@@ -38,6 +42,13 @@ func issue(name string, issuer *tls.Certificate) *tls.Certificate {
 	}
 	der := must(x509.CreateCertificate(rand.Reader, template, issuer.Leaf, public, issuer.PrivateKey))
 	return &tls.Certificate{Certificate: [][]byte{der}, PrivateKey: private, Leaf: must(x509.ParseCertificate(der))}
+}
+
+// revoke makes a revocation list with one entry.
+func revoke(revoked, authority *tls.Certificate) []byte {
+	entries := []x509.RevocationListEntry{{SerialNumber: revoked.Leaf.SerialNumber, RevocationTime: time.Now()}}
+	list := &x509.RevocationList{Number: big.NewInt(1), RevokedCertificateEntries: entries}
+	return must(x509.CreateRevocationList(rand.Reader, list, authority.Leaf, authority.PrivateKey.(ed25519.PrivateKey)))
 }
 
 func save(t *testing.T, text string) string {
@@ -73,13 +84,10 @@ func serve(t *testing.T, config *tls.Config) (Endpoint, *atomic.Int32) {
 func TestOnlyAVerifiedNodeGetsAGreeting(t *testing.T) {
 	authority, name := issue("authority", nil), someNode.String()+nodeNameSuffix
 	revoked := issue(name, authority)
-	entries := []x509.RevocationListEntry{{SerialNumber: revoked.Leaf.SerialNumber, RevocationTime: time.Now()}}
-	list := &x509.RevocationList{Number: big.NewInt(1), RevokedCertificateEntries: entries}
-	signed := must(x509.CreateRevocationList(rand.Reader, list, authority.Leaf, authority.PrivateKey.(ed25519.PrivateKey)))
 	files := IdentityFiles{
 		// This is how a PEM file looks after it has passed through an environment variable.
 		CA:      save(t, `"`+strings.ReplaceAll(toPEM("CERTIFICATE", authority.Leaf.Raw), "\n", `\n`)+`"`),
-		Revoked: save(t, toPEM("X509 CRL", signed)),
+		Revoked: save(t, toPEM("X509 CRL", revoke(revoked, authority))),
 	}
 	dialer := Dialer{Identity: must(files.Load())}
 	for _, test := range []struct {
@@ -140,7 +148,47 @@ func TestAWrongFileIsNamedButNotShown(t *testing.T) {
 func TestAnAuthorityThatIsCutOffIsRefused(t *testing.T) {
 	whole := toPEM("CERTIFICATE", issue("authority", nil).Leaf.Raw)
 	must(IdentityFiles{CA: save(t, whole+whole)}.Load())
-	if _, err := (IdentityFiles{CA: save(t, whole+whole[:100])}).Load(); err == nil {
-		t.Error("the second certificate was passed over")
+	for _, rest := range []string{whole[:100], whole[100:]} {
+		if _, err := (IdentityFiles{CA: save(t, whole+rest)}).Load(); err == nil {
+			t.Errorf("the second certificate was passed over: %s", rest)
+		}
+	}
+}
+
+func TestNoListInARevocationFileIsPassedOver(t *testing.T) {
+	const begin, end = "-----BEGIN X509 CRL-----\n", "-----END X509 CRL-----\n"
+	authority := issue("authority", nil)
+	firstDER, secondDER := revoke(issue("first", authority), authority), revoke(issue("second", authority), authority)
+	first, second, ca := toPEM("X509 CRL", firstDER), toPEM("X509 CRL", secondDER), toPEM("CERTIFICATE", authority.Leaf.Raw)
+	load := func(text string) (*Identity, error) { return IdentityFiles{CA: save(t, ca), Revoked: save(t, text)}.Load() }
+	wide := func(text string) string {
+		return string(must(binary.Append(nil, binary.LittleEndian, utf16.Encode([]rune(text)))))
+	}
+	for name, text := range map[string]string{
+		"comments":    "# Größere Liste\n" + first + "\n----- the CRL of May -----\n\ufeff" + second,
+		"no new line": strings.TrimSpace(first) + second,
+		"escapes":     strconv.Quote(strings.ReplaceAll(first+second, "\n", "\r\n")),
+		"UTF-16":      wide("\ufeff" + first + "\ufeff" + second),
+	} {
+		if identity, err := load(text); err != nil || len(identity.revoked) != 2 {
+			t.Errorf("%s: not both lists were read: %v", name, err)
+		}
+	}
+	for name, text := range map[string]string{
+		"no BEGIN":           first + strings.TrimPrefix(second, begin),
+		"no END":             first + strings.TrimSuffix(second, end),
+		"neither":            first + strings.TrimSuffix(strings.TrimPrefix(second, begin), end),
+		"a cut BEGIN":        first + begin[:12],
+		"a cut END":          first + end[12:],
+		"four dashes":        first + strings.ReplaceAll(second, "-----", "----"),
+		"another label":      first + strings.ReplaceAll(second, "X509 CRL", "CRL"),
+		"a certificate":      first + ca,
+		"one block for both": toPEM("X509 CRL", slices.Concat(firstDER, secondDER)),
+		"UTF-16 after UTF-8": first + wide(second),
+		"UTF-8 after UTF-16": wide("\ufeff"+first) + second + strings.Repeat("\n", len(second)%2),
+	} {
+		if _, err := load(text); err == nil {
+			t.Errorf("%s: the file was accepted", name)
+		}
 	}
 }

@@ -6,6 +6,7 @@ import (
 	"encoding/pem"
 	"errors"
 	"fmt"
+	"regexp"
 	"strings"
 
 	"kvorum.internal/kvorum.git/client/go/internal/textfile"
@@ -17,6 +18,12 @@ const (
 	nodeNameSuffix = ".node.kvorum.internal"
 	// caSetting tells a user where to name the certificate authority.
 	caSetting = "Config.CAFile, or ca in the config file"
+)
+
+var (
+	wholeListPattern = regexp.MustCompile(`-----BEGIN X509 CRL-----[^-]*-----END X509 CRL-----`)
+	// listRemainsPattern finds what is left of a list that has lost a part or is in UTF-16: a NUL, a piece of a marker, or a line of base64.
+	listRemainsPattern = regexp.MustCompile(`\x00|CRL-|-END|-BEGIN|[A-Za-z0-9+/]{60}`)
 )
 
 // IdentityFiles are the paths of the PEM files of an [Identity].
@@ -69,7 +76,7 @@ func loadKeyPair(certificatePath, keyPath string) (tls.Certificate, error) {
 	if err := errors.Join(certificateErr, keyErr); err != nil {
 		return tls.Certificate{}, err
 	}
-	pair, err := tls.X509KeyPair(certificate, key)
+	pair, err := tls.X509KeyPair(textfile.TidyPEM(certificate), textfile.TidyPEM(key))
 	if err != nil {
 		// The library's error may quote parts of the key's file.
 		return pair, fmt.Errorf("%s and %s must be a certificate and its own private key, in PEM", certificatePath, keyPath)
@@ -77,26 +84,29 @@ func loadKeyPair(certificatePath, keyPath string) (tls.Certificate, error) {
 	return pair, nil
 }
 
-// readBlocks returns the PEM blocks of one kind in a file. There must be at least one, and all must be intact.
-func readBlocks(path, kind, what string) (blocks [][]byte, err error) {
-	text, err := textfile.ReadPEM(path)
-	if err != nil {
-		return nil, err
-	}
-	for block, rest := pem.Decode(text); block != nil; block, rest = pem.Decode(rest) {
+// decodeBlocks returns the PEM blocks of one kind in a text. There must be at least one, and all must be intact.
+func decodeBlocks(text, kind, what string) (blocks [][]byte, err error) {
+	for block, rest := pem.Decode(textfile.TidyPEM(text)); block != nil; block, rest = pem.Decode(rest) {
 		if block.Type == kind {
 			blocks = append(blocks, block.Bytes)
 		}
 	}
 	// The PEM decoder passes over a damaged block in silence.
-	if len(blocks) == 0 || len(blocks) != strings.Count(string(text), "BEGIN "+kind) {
-		return nil, fmt.Errorf("%s: a %s is missing or damaged: expected PEM from BEGIN %s to END %[3]s", path, what, kind)
+	if len(blocks) == 0 || len(blocks) != strings.Count(text, "BEGIN "+kind) || len(blocks) != strings.Count(text, "END "+kind) {
+		return nil, fmt.Errorf("a %s is missing or damaged: expected PEM from BEGIN %s to END %[2]s", what, kind)
 	}
 	return blocks, nil
 }
 
 func (i *Identity) loadRoots(path string) error {
-	blocks, err := readBlocks(path, "CERTIFICATE", "CA certificate")
+	text, err := textfile.ReadPEM(path)
+	if err != nil {
+		return err
+	}
+	blocks, err := decodeBlocks(text, "CERTIFICATE", "CA certificate")
+	if err != nil {
+		return fmt.Errorf("%s: %w", path, err)
+	}
 	for _, block := range blocks {
 		root, err := x509.ParseCertificate(block)
 		if err != nil {
@@ -104,14 +114,28 @@ func (i *Identity) loadRoots(path string) error {
 		}
 		i.roots.AddCert(root)
 	}
-	return err
+	return nil
 }
 
 // loadRevoked does not check the lists' signatures: the file is as trusted as that of the CA, and can only refuse more nodes.
+// It refuses anything that may be a damaged list, because passing over one would admit a revoked node.
 func (i *Identity) loadRevoked(path string) error {
-	blocks, err := readBlocks(path, "X509 CRL", "revocation list")
+	text, err := textfile.ReadPEM(path)
+	if err != nil {
+		return err
+	}
+	blocks, err := decodeBlocks(text, "X509 CRL", "revocation list")
+	if err != nil {
+		return fmt.Errorf("%s: %w", path, err)
+	}
+	if listRemainsPattern.MatchString(wholeListPattern.ReplaceAllString(text, "\n")) {
+		return fmt.Errorf("%s: a revocation list is damaged or in another encoding: expected only X509 CRL blocks and plain text", path)
+	}
 	for _, block := range blocks {
 		list, err := x509.ParseRevocationList(block)
+		if err == nil && len(list.Raw) != len(block) {
+			err = errors.New("other bytes follow it in its block")
+		}
 		if err != nil {
 			return fmt.Errorf("%s: the revocation list is damaged: %w", path, err)
 		}
@@ -119,7 +143,7 @@ func (i *Identity) loadRevoked(path string) error {
 			i.revoked[entry.SerialNumber.String()] = true
 		}
 	}
-	return err
+	return nil
 }
 
 // config returns the settings for one connection to a node. If the node's id is zero, the handshake fills it in.
