@@ -62,6 +62,21 @@ func TestAnHTTPPortGetsAHintFirst(t *testing.T) {
 	expectText(t, err, address+": if the node uses TLS, set Config.CAFile")
 }
 
+func TestANodeIDForKVDevGetsAHint(t *testing.T) {
+	t.Parallel()
+	const hint = "For kv dev, leave out the node id."
+	folder := filepath.Join(t.TempDir(), "cluster")
+	runProgram(t, exec.Command(os.Getenv("KV"), "cluster", "init", "--node=n1=127.0.0.1:1", "--partitions=64", "--out="+folder))
+	id := strings.Repeat("1", 32) + "@"
+	for prefix, hints := range map[string]int{id: 1, "tls://": 0} {
+		endpoints := []string{prefix + devEndpoints[0], prefix + devEndpoints[1]}
+		_, err := Connect(t.Context(), Config{Endpoints: endpoints, CAFile: findFile(filepath.Join(folder, "client"), "ca"), Timeout: patience})
+		if expectError(t, err, ErrUnreachable); strings.Count(err.Error(), hint) != hints {
+			t.Errorf("expected %d hints: %v", hints, err)
+		}
+	}
+}
+
 func TestPrintingShowsNoSecret(t *testing.T) {
 	t.Parallel()
 	const key = "-----BEGIN PRIVATE KEY-----\n5ec2\n-----END PRIVATE KEY-----"

@@ -3,6 +3,7 @@ package cluster
 import (
 	"cmp"
 	"context"
+	"errors"
 	"fmt"
 	"iter"
 	"slices"
@@ -13,6 +14,8 @@ import (
 
 // nextSeedPause is how long a seed may stay silent before the next one is tried as well.
 const nextSeedPause = 250 * time.Millisecond
+
+const devHint = "For kv dev, leave out the node id."
 
 // A dialed is the result of connecting to a seed.
 type dialed struct {
@@ -26,7 +29,7 @@ func (c *Cluster) askSeeds(ctx context.Context) *Failure {
 	dialing, stopDialing := context.WithCancel(ctx)
 	defer stopDialing()
 	var reasons []error
-	hasTopology := false
+	hasTopology, mayBeDev := false, false
 	for result := range c.dialSeeds(dialing) {
 		err := result.err
 		if err == nil {
@@ -34,6 +37,8 @@ func (c *Cluster) askSeeds(ctx context.Context) *Failure {
 		}
 		if err != nil {
 			reasons = append(reasons, err)
+			// The config file of kv dev has node ids, but its nodes speak only plaintext over TCP.
+			mayBeDev = mayBeDev || errors.Is(err, transport.ErrNoTLS) && result.seed.IsLoopback() && result.seed.NamesNode()
 			continue
 		}
 		// Initial members forget the later ones with their disks. Another seed may know them.
@@ -51,6 +56,9 @@ func (c *Cluster) askSeeds(ctx context.Context) *Failure {
 	failure := unreachable(reasons)
 	if err := Ended(ctx); err != nil {
 		failure.Cause = fmt.Errorf("%w: %w", failure.Cause, err)
+	}
+	if mayBeDev {
+		failure.Cause = fmt.Errorf("%w. %s", failure.Cause, devHint)
 	}
 	return failure
 }

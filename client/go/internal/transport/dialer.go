@@ -35,14 +35,14 @@ type RefusedError struct {
 
 func (e *RefusedError) Error() string { return "the node refused the connection" }
 
-// errNoTLS says that the handshake ended before the peer had shown a certificate.
-var errNoTLS = errors.New("the port does not speak TLS: check that it is a node's client port")
+// ErrNoTLS says that the handshake ended before the peer had shown a certificate.
+var ErrNoTLS = errors.New("the port does not speak TLS: check that it is a node's client port")
 
 // Dial connects and exchanges greetings. The caller must then run [Conn.Serve].
 func (d Dialer) Dial(ctx context.Context, endpoint Endpoint) (*Conn, error) {
 	// TLS comes first even on loopback, so that a node with TLS never gets the token in plaintext.
 	conn, err := d.dial(ctx, endpoint, endpoint.Security == Plain || endpoint.Security == Either && d.Identity == nil)
-	if errors.Is(err, errNoTLS) && endpoint.Security == Either && endpoint.IsLoopback() {
+	if errors.Is(err, ErrNoTLS) && endpoint.Security == Either && endpoint.IsLoopback() {
 		conn, err = d.dial(ctx, endpoint, true)
 	}
 	if err != nil {
@@ -88,7 +88,7 @@ func (d Dialer) open(socket net.Conn, node wire.NodeID, isPlain bool) (*Conn, er
 	if !isPlain {
 		secure := tls.Client(socket, d.Identity.config(&node))
 		if err := secure.Handshake(); isForeignProtocol(err) {
-			return nil, fmt.Errorf("%w (%v)", errNoTLS, err)
+			return nil, fmt.Errorf("%w (%v)", ErrNoTLS, err)
 		} else if err != nil {
 			return nil, err
 		}
