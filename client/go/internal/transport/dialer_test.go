@@ -160,7 +160,9 @@ func TestNoListInARevocationFileIsPassedOver(t *testing.T) {
 	authority := issue("authority", nil)
 	firstDER, secondDER := revoke(issue("first", authority), authority), revoke(issue("second", authority), authority)
 	first, second, ca := toPEM("X509 CRL", firstDER), toPEM("X509 CRL", secondDER), toPEM("CERTIFICATE", authority.Leaf.Raw)
-	load := func(text string) (*Identity, error) { return IdentityFiles{CA: save(t, ca), Revoked: save(t, text)}.Load() }
+	load := func(text string) (*Identity, error) {
+		return IdentityFiles{CA: save(t, ca), Revoked: save(t, text)}.Load()
+	}
 	wide := func(text string) string {
 		return string(must(binary.Append(nil, binary.LittleEndian, utf16.Encode([]rune(text)))))
 	}
