@@ -23,7 +23,7 @@ const defaultTimeout = 10 * time.Second
 // Without Endpoints, the client finds the cluster as kv does: from KVORUM_ENDPOINTS, then ~/.config/kvorum/config.toml, then the ports
 // of kv dev. The file and KVORUM_TOKEN then also supply the credentials that are not given here.
 type Config struct {
-	// Endpoints have the form [tls://|plain://][ID@]HOST:PORT. One that answers is enough.
+	// Endpoints have the form [tls://|plain://][ID@]HOST:PORT. One that answers is enough. An empty list that is not nil is an error.
 	// A bare loopback address may use plaintext, for kv dev. With tls:// or an ID it never does.
 	Endpoints []string
 	// File is a config file of kv to use in place of the usual one. Its credentials apply to all endpoints.
@@ -102,9 +102,9 @@ func (c Config) resolve() (resolved cluster.Config, origin string, err error) {
 	if given.Endpoints, err = transport.ParseEndpoints(strings.Join(c.Endpoints, ",")); err != nil {
 		return resolved, "", err
 	}
-	if len(c.Endpoints) > 0 && len(given.Endpoints) == 0 {
+	if c.Endpoints != nil && len(given.Endpoints) == 0 {
 		// An unset variable must not lead to the cluster of the config file.
-		return resolved, "", errors.New("Config.Endpoints has only empty texts: give HOST:PORT, or nil to search as kv does")
+		return resolved, "", errors.New("Config.Endpoints names no endpoint: give HOST:PORT, or nil to search as kv does")
 	}
 	found, err := discovery.Complete(given, c.File)
 	if err != nil {

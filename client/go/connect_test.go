@@ -77,6 +77,14 @@ func TestANodeIDForKVDevGetsAHint(t *testing.T) {
 	}
 }
 
+func TestAnEmptyListOfEndpointsDoesNotStartASearch(t *testing.T) {
+	t.Setenv("XDG_CONFIG_HOME", t.TempDir())
+	t.Setenv("KVORUM_ENDPOINTS", devEndpoints[0])
+	for _, endpoints := range [][]string{{}, {""}} {
+		expectError(t, errorOf(Connect(t.Context(), Config{Endpoints: endpoints})), ErrInvalidArgument)
+	}
+}
+
 func TestPrintingShowsNoSecret(t *testing.T) {
 	t.Parallel()
 	const key = "-----BEGIN PRIVATE KEY-----\n5ec2\n-----END PRIVATE KEY-----"

@@ -76,7 +76,11 @@ func check(err error) {
 
 func main() {
 	ctx := context.Background()
-	client, err := kvorum.Connect(ctx, kvorum.Config{Endpoints: os.Args[1:]})
+	var config kvorum.Config
+	if len(os.Args) > 1 {
+		config.Endpoints = os.Args[1:]
+	}
+	client, err := kvorum.Connect(ctx, config)
 	check(err)
 	defer client.Close()
 	bucket := client.Bucket("default")
