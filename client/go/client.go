@@ -3,9 +3,11 @@ package kvorum
 import (
 	"cmp"
 	"context"
+	"encoding/json"
 	"errors"
 	"fmt"
 	"log/slog"
+	"slices"
 	"strings"
 	"time"
 
@@ -53,6 +55,9 @@ func (c Config) Format(state fmt.State, verb rune) {
 // LogValue implements [slog.LogValuer], and hides the token.
 func (c Config) LogValue() slog.Value { return slog.AnyValue(c.shown()) }
 
+// MarshalJSON hides the token, because a logger encodes a struct or a slice that contains a Config as JSON.
+func (c Config) MarshalJSON() ([]byte, error) { return json.Marshal(c.shown()) }
+
 // A shownConfig has no secrets, and none of the methods of a Config.
 type shownConfig Config
 
@@ -64,6 +69,13 @@ func (c Config) shown() shownConfig {
 	for _, path := range []*string{&c.File, &c.CAFile, &c.CertificateFile, &c.KeyFile, &c.RevokedFile} {
 		if textfile.LooksSecret(*path) {
 			*path = hidden
+		}
+	}
+	c.Endpoints = slices.Clone(c.Endpoints)
+	for index, text := range c.Endpoints {
+		// A valid endpoint has no room for a token or a password.
+		if _, err := transport.ParseEndpoints(text); err != nil {
+			c.Endpoints[index] = transport.WithoutSecrets(text)
 		}
 	}
 	return shownConfig(c)

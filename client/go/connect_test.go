@@ -1,6 +1,9 @@
 package kvorum
 
 import (
+	"bytes"
+	"encoding/base64"
+	"encoding/pem"
 	"fmt"
 	"io"
 	"log/slog"
@@ -88,7 +91,7 @@ func TestAnEmptyListOfEndpointsDoesNotStartASearch(t *testing.T) {
 func TestPrintingShowsNoSecret(t *testing.T) {
 	t.Parallel()
 	const key = "-----BEGIN PRIVATE KEY-----\n5ec2\n-----END PRIVATE KEY-----"
-	config := Config{Endpoints: []string{"db1:7401"}, Token: unknownToken, KeyFile: key}
+	config := Config{Endpoints: []string{"db1:7401", unknownToken + "@db2:7401"}, Token: unknownToken, KeyFile: key}
 	resolved, _, err := Config{Endpoints: devEndpoints, Token: unknownToken}.resolve()
 	check(err)
 	var printed strings.Builder
@@ -98,7 +101,10 @@ func TestPrintingShowsNoSecret(t *testing.T) {
 			fmt.Fprintf(&printed, verb+"\n", value)
 		}
 	}
-	slog.New(slog.NewJSONHandler(&printed, nil)).Info("connecting", "config", config)
+	slog.New(slog.NewJSONHandler(&printed, nil)).Info("connecting", "config", config, "field", struct{ KV Config }{config}, "list", []*Config{&config})
+	if !strings.HasPrefix(config.Endpoints[1], unknownToken) {
+		t.Error("printing has changed the endpoints")
+	}
 	for _, mistaken := range []Config{{File: unknownToken}, {Endpoints: devEndpoints, CAFile: key}} {
 		_, err := Connect(t.Context(), mistaken)
 		expectText(t, err, "the name of its file")
@@ -107,4 +113,19 @@ func TestPrintingShowsNoSecret(t *testing.T) {
 	if text := printed.String(); strings.Contains(text, "5ec25ec2") || strings.Contains(text, "PRIVATE") || !strings.Contains(text, "db1") {
 		t.Error(text)
 	}
+}
+
+func TestASecretInBase64IsNotShownAsAPath(t *testing.T) {
+	t.Parallel()
+	der := bytes.Repeat([]byte("0\xff\xfe"), 16)
+	for _, secret := range [][]byte{pem.EncodeToMemory(&pem.Block{Type: "PRIVATE KEY", Bytes: der}), der, []byte(unknownToken)} {
+		encoded := base64.StdEncoding.EncodeToString(secret)
+		config := Config{Endpoints: devEndpoints, CAFile: encoded}
+		_, err := Connect(t.Context(), config)
+		if expectText(t, err, "the name of its file"); strings.Contains(fmt.Sprint(config, err), encoded) {
+			t.Errorf("%v: %v", config, err)
+		}
+	}
+	path := strings.Repeat("/missing", 10)
+	expectText(t, errorOf(Connect(t.Context(), Config{Endpoints: devEndpoints, CAFile: path})), path)
 }

@@ -24,10 +24,16 @@ const (
 	mostBytes = 16 << 20
 )
 
-var secretPattern = regexp.MustCompile(`(?i)PRIVATE KEY|-----BEGIN|[\r\n]|kvorum_[0-9a-f]{16}`)
+var (
+	secretPattern = regexp.MustCompile(`(?i)PRIVATE KEY|-----BEGIN|[\r\n]|kvorum_[0-9a-f]{16}`)
+	// The shortest key has 64 characters in base64. No key or token begins with a slash there, so an absolute path does not match.
+	base64Pattern = regexp.MustCompile(`^[A-Za-z0-9][A-Za-z0-9+/]{59,}=*$`)
+)
 
-// LooksSecret reports whether a text that should be a name seems to hold PEM or an access token.
-func LooksSecret(text string) bool { return secretPattern.MatchString(text) }
+// LooksSecret reports whether a text that should be a name seems to hold PEM or an access token, perhaps in base64.
+func LooksSecret(text string) bool {
+	return secretPattern.MatchString(text) || base64Pattern.MatchString(Bare(text))
+}
 
 // Read returns the text of a file in UTF-8, or in UTF-16 with a byte order mark.
 func Read(path string) (string, error) {

@@ -63,10 +63,14 @@ func ParseEndpoint(text string) (Endpoint, error) {
 	text = strings.Trim(textfile.Bare(text), "/")
 	endpoint, err := parseEndpoint(text)
 	if err != nil {
-		shown := tokenPattern.ReplaceAllString(userPattern.ReplaceAllString(text, "${1}...@"), "kvorum_...")
-		return Endpoint{}, fmt.Errorf("endpoint %q: %w", shown, err)
+		return Endpoint{}, fmt.Errorf("endpoint %q: %w", WithoutSecrets(text), err)
 	}
 	return endpoint, nil
+}
+
+// WithoutSecrets returns an invalid endpoint as it may be shown.
+func WithoutSecrets(text string) string {
+	return tokenPattern.ReplaceAllString(userPattern.ReplaceAllString(text, "${1}...@"), "kvorum_...")
 }
 
 func parseEndpoint(text string) (endpoint Endpoint, err error) {
