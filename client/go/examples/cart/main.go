@@ -76,11 +76,7 @@ func check(err error) {
 
 func main() {
 	ctx := context.Background()
-	var config kvorum.Config
-	if len(os.Args) > 1 {
-		config.Endpoints = os.Args[1:]
-	}
-	client, err := kvorum.Connect(ctx, config)
+	client, err := kvorum.Connect(ctx, kvorum.Config{Endpoints: os.Args[1:]})
 	check(err)
 	defer client.Close()
 	bucket := client.Bucket("default")
