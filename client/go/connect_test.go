@@ -101,7 +101,8 @@ func TestPrintingShowsNoSecret(t *testing.T) {
 			fmt.Fprintf(&printed, verb+"\n", value)
 		}
 	}
-	slog.New(slog.NewJSONHandler(&printed, nil)).Info("connecting", "config", config, "field", struct{ KV Config }{config}, "list", []*Config{&config})
+	logger := slog.New(slog.NewJSONHandler(&printed, nil))
+	logger.Info("connecting", "config", config, "field", struct{ KV Config }{config}, "list", []*Config{&config})
 	if !strings.HasPrefix(config.Endpoints[1], unknownToken) {
 		t.Error("printing has changed the endpoints")
 	}
