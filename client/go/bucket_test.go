@@ -48,7 +48,7 @@ func TestBadInputIsExplainedAndNotSent(t *testing.T) {
 		"Watch.State":                  errorOf(bucket.Watch("", []byte("{}"))),
 		"at least 1s":                  errorOf(bucket.Acquire(ctx, "k", WithTTL(time.Millisecond))),
 		"N must be from 1 to 5":        errorOf(client.CreateBucket(ctx, "b", BucketSettings{N: 6})),
-		"names no endpoint":             errorOf(Connect(ctx, Config{Endpoints: []string{""}})),
+		"names no endpoint":            errorOf(Connect(ctx, Config{Endpoints: []string{""}})),
 		"not an access token":          errorOf(Connect(ctx, Config{Endpoints: []string{relay.address}, Token: "secret"})),
 		"Config.CertificateFile":       errorOf(Connect(ctx, Config{Endpoints: []string{relay.address}, KeyFile: "client.key"})),
 		"Config.KeyFile":               errorOf(Connect(ctx, Config{Endpoints: []string{relay.address}, CertificateFile: "c.pem"})),

@@ -70,10 +70,10 @@ func TestANodeIDForKVDevGetsAHint(t *testing.T) {
 	const hint = "For kv dev, leave out the node id."
 	folder := filepath.Join(t.TempDir(), "cluster")
 	runProgram(t, exec.Command(os.Getenv("KV"), "cluster", "init", "--node=n1=127.0.0.1:1", "--partitions=64", "--out="+folder))
-	id := strings.Repeat("1", 32) + "@"
+	id, ca := strings.Repeat("1", 32)+"@", findFile(filepath.Join(folder, "client"), "ca")
 	for prefix, hints := range map[string]int{id: 1, "tls://": 0} {
 		endpoints := []string{prefix + devEndpoints[0], prefix + devEndpoints[1]}
-		_, err := Connect(t.Context(), Config{Endpoints: endpoints, CAFile: findFile(filepath.Join(folder, "client"), "ca"), Timeout: patience})
+		_, err := Connect(t.Context(), Config{Endpoints: endpoints, CAFile: ca, Timeout: patience})
 		if expectError(t, err, ErrUnreachable); strings.Count(err.Error(), hint) != hints {
 			t.Errorf("expected %d hints: %v", hints, err)
 		}

@@ -106,9 +106,10 @@ func TestACompletedEndpointIsAlsoTriedWithoutItsNodeID(t *testing.T) {
 
 func TestGivenEndpointsIgnoreTheEnvironment(t *testing.T) {
 	setUp(t, "db5:5", token, map[string]string{"config.toml": "not TOML"})
-	expect(t, Settings{Endpoints: []transport.Endpoint{{Host: "db1", Port: 1}}}, "", "db1:1", "", "")
+	given := Settings{Endpoints: []transport.Endpoint{{Host: "db1", Port: 1}}}
+	expect(t, given, "", "db1:1", "", "")
 	folder := setUp(t, "db5:5", strings.ReplaceAll(token, "5ec2", "0000"), map[string]string{"config.toml": config, "token": token})
-	expect(t, Settings{Endpoints: []transport.Endpoint{{Host: "db1", Port: 1}}}, filepath.Join(folder, "config.toml"), "db1:1", token, "prod")
+	expect(t, given, filepath.Join(folder, "config.toml"), "db1:1", token, "prod")
 }
 
 func TestNoTokenGoesToAGuessedPort(t *testing.T) {

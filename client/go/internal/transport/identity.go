@@ -22,7 +22,7 @@ const (
 
 var (
 	wholeListPattern = regexp.MustCompile(`-----BEGIN X509 CRL-----[^-]*-----END X509 CRL-----`)
-	// listRemainsPattern finds what is left of a list that has lost a part or is in UTF-16: a NUL, a piece of a marker, or a line of base64.
+	// listRemainsPattern finds the remains of a list that is damaged or in UTF-16: a NUL, a piece of a marker, or a line of base64.
 	listRemainsPattern = regexp.MustCompile(`\x00|CRL-|-END|-BEGIN|[A-Za-z0-9+/]{60}`)
 )
 
