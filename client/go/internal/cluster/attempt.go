@@ -22,6 +22,10 @@ const (
 
 // attempt sends the request to the best node, and sets the time of the next attempt. It may wait, so it returns the current time.
 func (o *operation) attempt(now time.Time) time.Time {
+	if o.isBulkMoving() {
+		o.nextAt = now.Add(o.cluster.hedging.delay())
+		return now
+	}
 	o.nextAt = time.Time{}
 	conn := o.firstOwner()
 	if conn == nil || !conn.TryReserve() {
@@ -32,6 +36,11 @@ func (o *operation) attempt(now time.Time) time.Time {
 	}
 	o.send(conn, now)
 	return now
+}
+
+// isBulkMoving reports whether an attempt with bulk data may only be on a slow link. A hedge would share that link, and slow it further.
+func (o *operation) isBulkMoving() bool {
+	return o.is(bulk) && slices.ContainsFunc(o.flights, func(f flight) bool { return f.conn.HasMovedWithin(o.cluster.hedging.delay()) })
 }
 
 // firstOwner is the shortcut for the usual first attempt. It neither waits nor allocates, and returns nil in all other cases.

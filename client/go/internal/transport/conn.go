@@ -17,8 +17,12 @@ import (
 	"kvorum.internal/kvorum.git/client/go/internal/wire"
 )
 
-// Silence is how long a connection must receive nothing after a request to count as silent.
-const Silence = 300 * time.Millisecond
+const (
+	// Silence is how long a connection must receive nothing after a request to count as silent.
+	Silence = 300 * time.Millisecond
+	// pieceSilence applies while a piece is unanswered. On a slow link, it may spend seconds in buffers where the client sees no progress.
+	pieceSilence = 5 * time.Second
+)
 
 // ErrNotSent says that the connection ended before the request was queued.
 var ErrNotSent = errors.New("the connection closed before the request was sent")
@@ -58,6 +62,9 @@ type Conn struct {
 	// heard counts the reads that returned bytes.
 	heard  atomic.Uint64
 	lastID atomic.Uint64
+	// movedAfter is the time from openedAt until bytes last arrived, or bytes of a piece were last written.
+	movedAfter atomic.Int64
+	openedAt   time.Time
 
 	mutex   sync.Mutex
 	hasWork sync.Cond
@@ -65,6 +72,8 @@ type Conn struct {
 	waiting     map[uint64]chan<- Answer
 	frames      []byte
 	pieceFrames [][]byte
+	// unansweredPieces has the ids of the requests that send a piece.
+	unansweredPieces map[uint64]bool
 	// unanswered is the first forgotten request after which nothing was heard.
 	unanswered          Ticket
 	isClosed, isRetired bool
@@ -78,6 +87,9 @@ func newConn(socket, stream net.Conn, welcome *wire.WelcomeGreeting) *Conn {
 		slots:   make(chan struct{}, wire.RequestsInFlight),
 		ended:   make(chan struct{}),
 		waiting: map[uint64]chan<- Answer{},
+
+		openedAt:         time.Now(),
+		unansweredPieces: map[uint64]bool{},
 	}
 	c.hasWork.L = &c.mutex
 	return c
@@ -138,6 +150,7 @@ func (c *Conn) Send(request wire.Request, answers chan<- Answer, now time.Time) 
 	}
 	if pieceFrame != nil {
 		c.pieceFrames = append(c.pieceFrames, pieceFrame)
+		c.unansweredPieces[ticket.id] = true
 	} else {
 		frames := wire.AppendRequest(c.frames, ticket.id, request)
 		if length := len(frames) - len(c.frames) - wire.HeaderBytes; length > wire.FrameBytes {
@@ -167,12 +180,27 @@ func (c *Conn) Forget(ticket Ticket) bool {
 }
 
 // IsSilent reports whether nothing has arrived for [Silence] since a forgotten request was sent. That need not be the caller's own
-// request, so callers with short deadlines detect a frozen node too.
+// request, so callers with short deadlines detect a frozen node too. A connection that is sending a piece is not silent.
 func (c *Conn) IsSilent() bool {
+	if c.HasMovedWithin(Silence) {
+		return false
+	}
 	c.mutex.Lock()
 	defer c.mutex.Unlock()
 	return !c.unanswered.SentAt.IsZero() && c.unanswered.heard == c.heard.Load() && time.Since(c.unanswered.SentAt) >= Silence
 }
+
+// HasMovedWithin reports whether bytes have arrived within this time, or a piece may still be on its way to the node.
+func (c *Conn) HasMovedWithin(patience time.Duration) bool {
+	c.mutex.Lock()
+	defer c.mutex.Unlock()
+	if len(c.unansweredPieces) > 0 {
+		patience = max(patience, pieceSilence)
+	}
+	return time.Since(c.openedAt)-time.Duration(c.movedAfter.Load()) < patience
+}
+
+func (c *Conn) noteMovement() { c.movedAfter.Store(int64(time.Since(c.openedAt))) }
 
 // Retire closes the connection once no caller waits for an answer.
 func (c *Conn) Retire() {

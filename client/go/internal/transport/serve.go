@@ -5,6 +5,7 @@ import (
 	"context"
 	"io"
 	"runtime"
+	"slices"
 	"sync"
 
 	"kvorum.internal/kvorum.git/client/go/internal/pieces"
@@ -16,6 +17,8 @@ const (
 	readBytes = 64 << 10
 	// keptWriteBytes is the largest write buffer that is reused. One long batch must not take memory for good.
 	keptWriteBytes = 2 << 20
+	// pieceStepBytes is how much of a piece is written at once. It takes a second at 2 Mbit/s.
+	pieceStepBytes = 256 << 10
 )
 
 // Serve moves frames until the connection or the context ends.
@@ -35,7 +38,7 @@ func (c *Conn) writeFrames() {
 		// The callers that are ready to run add their frames first. That saves most system calls, and costs nothing if there are none.
 		runtime.Gosched()
 		frames, pieceFrame := c.takeFrames(spare)
-		if !c.write(frames) || !c.write(pieceFrame) {
+		if !c.write(frames) || !c.writePiece(pieceFrame) {
 			return
 		}
 		pieces.Recycle(pieceFrame)
@@ -74,6 +77,16 @@ func (c *Conn) write(frames []byte) (ok bool) {
 	return err == nil
 }
 
+// writePiece writes in steps, so that a piece that leaves slowly is not taken for silence.
+func (c *Conn) writePiece(frame []byte) (ok bool) {
+	for step := range slices.Chunk(frame, pieceStepBytes) {
+		if c.noteMovement(); !c.write(step) {
+			return false
+		}
+	}
+	return true
+}
+
 // A listener counts the reads of a connection, so that an answer that arrives slowly is not taken for silence.
 type listener struct{ conn *Conn }
 
@@ -81,6 +94,7 @@ func (l listener) Read(buffer []byte) (int, error) {
 	count, err := l.conn.stream.Read(buffer)
 	if count > 0 {
 		l.conn.heard.Add(1)
+		l.conn.noteMovement()
 	}
 	return count, err
 }
@@ -125,6 +139,7 @@ func (c *Conn) takeWaiting(id uint64) chan<- Answer {
 	answers, isKnown := c.waiting[id]
 	if isKnown {
 		delete(c.waiting, id)
+		delete(c.unansweredPieces, id)
 		<-c.slots
 		c.closeIfRetired()
 	}

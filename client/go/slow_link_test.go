@@ -1,0 +1,116 @@
+package kvorum
+
+import (
+	"io"
+	"net"
+	"slices"
+	"sync"
+	"sync/atomic"
+	"testing"
+	"time"
+
+	"kvorum.internal/kvorum.git/client/go/internal/wire"
+)
+
+// A slowLink stands in front of all nodes of the shared cluster. All connections share its bandwidth.
+type slowLink struct {
+	// addresses has the link's address for that of each node.
+	addresses map[string]string
+	mutex     sync.Mutex
+	// pieces counts the requests that send or fetch a piece.
+	pieces atomic.Int32
+	// freezes makes the next connection with such a request go silent.
+	freezes atomic.Bool
+}
+
+func startSlowLink(t *testing.T) (*slowLink, *Client) {
+	link, listeners := &slowLink{addresses: map[string]string{}}, map[string]net.Listener{}
+	for _, node := range devEndpoints {
+		listeners[node] = must(net.Listen("tcp", "127.0.0.1:0"))
+		link.addresses[node] = listeners[node].Addr().String()
+	}
+	for node, listener := range listeners {
+		t.Cleanup(func() { listener.Close() })
+		go func() {
+			for client, err := listener.Accept(); err == nil; client, err = listener.Accept() {
+				server := must(net.Dial("tcp", node))
+				go link.carryRequests(client, server)
+				go link.carryResponses(server, client)
+			}
+		}()
+	}
+	return link, connect(t, link.addresses[devEndpoints[0]])
+}
+
+// carry writes a frame at about 1.6 MB/s.
+func (l *slowLink) carry(frame []byte, target net.Conn) {
+	for chunk := range slices.Chunk(frame, 32<<10) {
+		l.mutex.Lock()
+		time.Sleep(time.Duration(len(chunk)) * 600 * time.Nanosecond)
+		l.mutex.Unlock()
+		if _, err := target.Write(chunk); err != nil {
+			return
+		}
+	}
+}
+
+func (l *slowLink) carryRequests(client, server net.Conn) {
+	defer server.Close()
+	if body, err := wire.ReadBody(client); err == nil {
+		server.Write(wire.AppendGreeting(nil, must(wire.DecodeGreeting(body))))
+	}
+	for body, err := wire.ReadBody(client); err == nil; body, err = wire.ReadBody(client) {
+		request := must(wire.DecodeRequest(body))
+		if request.Tag() == wire.RequestPutPiece || request.Tag() == wire.RequestGetRange {
+			if l.pieces.Add(1); l.freezes.Swap(false) {
+				io.Copy(io.Discard, client)
+				return
+			}
+		}
+		l.carry(wire.AppendRequest(nil, must(wire.RequestID(body)), request), server)
+	}
+}
+
+func (l *slowLink) carryResponses(server, client net.Conn) {
+	defer client.Close()
+	if body, err := wire.ReadBody(server); err == nil {
+		client.Write(wire.AppendGreeting(nil, must(wire.DecodeGreeting(body))))
+	}
+	for body, err := wire.ReadBody(server); err == nil; body, err = wire.ReadBody(server) {
+		response := must(wire.DecodeResponse(body))
+		if told, ok := response.(*wire.TopologyResponse); ok {
+			for index, node := range told.Nodes {
+				told.Nodes[index].ClientAddress = l.addresses[node.ClientAddress]
+			}
+		}
+		l.carry(wire.AppendResponse(nil, must(wire.RequestID(body)), response), client)
+	}
+}
+
+// This test is not parallel, because a node that other tests keep from answering is rightly hedged.
+func TestAPieceOnASlowLinkIsNotHedged(t *testing.T) {
+	link, client := startSlowLink(t)
+	ctx, bucket, key := t.Context(), client.Bucket("default"), newKey(t)
+	must(bucket.Put(ctx, key, make([]byte, 3<<20)))
+	if count := link.pieces.Swap(0); count != 1 {
+		t.Errorf("the piece was sent %d times", count)
+	}
+	must(io.ReadAll(must(bucket.Open(ctx, key))))
+	if count := link.pieces.Load(); count != 1 {
+		t.Errorf("the piece was fetched %d times", count)
+	}
+}
+
+func TestAPieceAtAFrozenNodeIsHedged(t *testing.T) {
+	t.Parallel()
+	link, client := startSlowLink(t)
+	bucket, key, begun := client.Bucket("default"), newKey(t), time.Now()
+	link.freezes.Store(true)
+	must(bucket.Put(t.Context(), key, make([]byte, wire.ValueBytes+1)))
+	link.freezes.Store(true)
+	must(io.ReadAll(must(bucket.Open(t.Context(), key))))
+	// Without a hedge, each waits for its first attempt to expire.
+	if took := time.Since(begun); took > patience {
+		t.Errorf("the transfers took %v", took)
+	}
+}
