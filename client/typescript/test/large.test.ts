@@ -8,6 +8,7 @@ import { PassThrough, Readable } from "node:stream";
 import { text } from "node:stream/consumers";
 import { test } from "node:test";
 import { hash16 } from "../src/blake3.ts";
+import { Hedging } from "../src/cluster/hedging.ts";
 import { connect, createOperationId, type UploadSource } from "../src/index.ts";
 import { partHash } from "../src/large/pieces.ts";
 import { failed, FakeNode, getDone, putDone, type Received, TAGS } from "./fake-node.ts";
@@ -234,4 +235,14 @@ test("an HTTP server can answer after the upload of a request has failed", async
     sending.on("error", () => {}).destroy();
     assert.equal(response.statusCode, 507);
   }
+});
+
+test("a piece that takes its time on a slow link is not hedged", () => {
+  const hedging = new Hedging();
+  // One piece of 4 MiB takes 17 s at 2 Mbit/s.
+  assert.ok(hedging.delayMs(true) > 17_000);
+  for (let piece = 0; piece < 50; piece++) hedging.noteAnswer(5000, true);
+  assert.deepEqual([hedging.delayMs(true), hedging.delayMs(false)], [15_000, 1000]);
+  for (let piece = 0; piece < 20; piece++) hedging.noteAnswer(20, true);
+  assert.equal(hedging.delayMs(true), 1000);
 });

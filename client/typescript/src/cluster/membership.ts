@@ -192,7 +192,7 @@ export class Membership {
       return new Topology(told, bodyOf(await connection.ask(list, patienceMs), "Buckets").buckets);
     };
     const told = await orError(ask());
-    if (told instanceof TimeoutError && connection.heardAt < begunAt) this.#pool.abandon(connection);
+    if (told instanceof TimeoutError && connection.isSilentSince(begunAt, performance.now())) this.#pool.abandon(connection);
     return told;
   }
 

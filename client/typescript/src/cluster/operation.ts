@@ -70,7 +70,7 @@ class Attempt implements Exchange {
 
   /** Whether the whole connection hangs, and not only this request. */
   isSilent(now: number): boolean {
-    return now - this.begunAt >= SILENCE_MS && this.connection.heardAt <= this.begunAt;
+    return now - this.begunAt >= SILENCE_MS && this.connection.isSilentSince(this.begunAt, now);
   }
 
   request(hasWaited: boolean): Request {
@@ -278,15 +278,17 @@ export class Operation<Kind extends ResponseKind> implements Sleeper {
     const { hedging } = this.#cluster;
     const leftMs = this.#endsAt - now;
     if (leftMs <= 0) return this.#wait();
+    const hedgeAt = now + hedging.delayMs(isBulk(this.#request));
     if (this.#inFlight.length > 0 && !hedging.spend(now)) {
-      this.#nextAt = now + hedging.delayMs;
+      this.#nextAt = hedgeAt;
       return this.#wait();
     }
     this.#rounds++;
     const attempt = new Attempt(this, connection, now, now + (leftMs > WHOLE_BELOW_MS ? leftMs / 2 : leftMs));
     if (!connection.supports(featuresOf(this.#request))) return this.#onRefusal(attempt, { kind: "OldNode", node: connection.node });
     this.#inFlight = this.#inFlight.length === 0 ? [attempt] : [...this.#inFlight, attempt];
-    if (this.#rounds < this.#mostRounds && this.#mayHedge()) this.#nextAt = now + hedging.delayMs;
+    if (this.#rounds < this.#mostRounds && this.#mayHedge()) this.#nextAt = hedgeAt;
+    if (this.#request.kind === "PutPiece") connection.sendsUntil = hedgeAt;
     this.#wait();
     connection.send(attempt);
   }
@@ -308,7 +310,7 @@ export class Operation<Kind extends ResponseKind> implements Sleeper {
   #succeed(attempt: Attempt, response: Response): void {
     const now = attempt.connection.heardAt;
     const others = this.#inFlight;
-    this.#cluster.hedging.noteAnswer(now - attempt.begunAt);
+    this.#cluster.hedging.noteAnswer(now - attempt.begunAt, isBulk(this.#request));
     this.node = attempt.connection.node;
     this.hadDoubt = this.#finish();
     for (const other of others) {

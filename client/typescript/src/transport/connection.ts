@@ -41,6 +41,8 @@ export class Connection {
   knowsOwners = false;
   /** When the last bytes arrived, by `performance.now()`. They may be only part of a response. */
   heardAt = 0;
+  /** Until then a piece of a large value may still be on its way, and the requests behind it cannot be answered. */
+  sendsUntil = 0;
   isOpen = true;
   readonly isPlain: boolean;
   readonly socket: Socket;
@@ -88,6 +90,10 @@ export class Connection {
     this.members = welcome.members;
     this.#features = Number(welcome.features & BigInt(FEATURES));
     return welcome;
+  }
+
+  isSilentSince(since: number, now: number): boolean {
+    return this.heardAt <= since && now >= this.sendsUntil;
   }
 
   supports(features: number): boolean {
