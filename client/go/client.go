@@ -134,6 +134,7 @@ func isValidTimeout(timeout time.Duration) bool {
 // Close closes all connections, and waits for the client's goroutines. It always returns nil, and may be called again.
 //
 // Calls in progress and later ones fail with [ErrClosed]. Watches end.
+// Close waits up to three seconds for an interrupted upload to remove its parts, and for an acquisition to release its lease.
 // Leases are lost, and stay held until they expire: release them first.
 func (c *Client) Close() error {
 	c.cluster.Close()

@@ -37,6 +37,8 @@ func (b *Bucket) TryAcquire(ctx context.Context, key string, options ...Option) 
 }
 
 func (b *Bucket) acquire(ctx context.Context, key string, waits bool, options []Option) (*Lease, error) {
+	ctx, unbind := b.cluster.BindWithCleanup(ctx)
+	defer unbind()
 	lease, err := b.newLease(key, options)
 	if err == nil {
 		err = b.checkHoldsLeases(ctx)

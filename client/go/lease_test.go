@@ -57,6 +57,28 @@ func TestACancelledAcquisitionLeavesNoLeaseBehind(t *testing.T) {
 	})
 }
 
+func TestCloseLetsAnInterruptedAcquisitionReleaseItsLease(t *testing.T) {
+	t.Parallel()
+	// On a busy machine the release may run out of time. The error then says so, and the test starts over.
+	eventually(t, func() error {
+		relay, client := startRelay(t)
+		relay.once(func(e *exchange, _ *wire.PutRequest) {
+			e.forward()
+			client.Close()
+		})
+		key := newKey(t)
+		_, err := client.Bucket("registers").Acquire(t.Context(), key, WithTTL(patience))
+		if len(relay.requests[*wire.PutRequest]()) > 1 && errors.Is(err, ErrOutcomeUnknown) {
+			return err
+		}
+		expectError(t, err, ErrClosed)
+		if must(connect(t).Bucket("registers").Get(t.Context(), key)).Exists() {
+			t.Error("the lease was left behind")
+		}
+		return nil
+	})
+}
+
 // age makes a lease's last write older by the wall clock alone, as a suspend of the machine does.
 func age(lease *Lease, by time.Duration) {
 	lease.mutex.Lock()

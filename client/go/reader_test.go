@@ -136,6 +136,27 @@ func TestAFailedUploadIsDiscardedUnlessItWasBeingFinished(t *testing.T) {
 	}, context.Canceled, ErrOutcomeUnknown)
 }
 
+func TestCloseLetsAnInterruptedUploadRemoveItsParts(t *testing.T) {
+	t.Parallel()
+	relay, client := startRelay(t)
+	relay.once(func(*exchange, *wire.SealPartRequest) { client.Close() })
+	expectError(t, errorOf(client.Bucket("default").Put(t.Context(), newKey(t), make([]byte, wire.ValueBytes+1))), ErrClosed)
+	if len(relay.requests[*wire.DiscardPartsRequest]()) == 0 || len(relay.requests[*wire.AbortUploadRequest]()) == 0 {
+		t.Error("the upload was left open")
+	}
+}
+
+func TestCloseReturnsAlthoughAnUploadIsStuckInARead(t *testing.T) {
+	t.Parallel()
+	client, failed := connect(t), make(chan error)
+	output, input := io.Pipe()
+	go func() { failed <- errorOf(client.Bucket("default").Upload(t.Context(), newKey(t), output)) }()
+	must(input.Write([]byte{1}))
+	client.Close()
+	input.Close()
+	expectError(t, <-failed, ErrClosed)
+}
+
 func TestASmallValueThatNeedsAnUploadStillReadsAsASmallOne(t *testing.T) {
 	t.Parallel()
 	relay, client := startRelay(t)

@@ -16,6 +16,9 @@ import (
 	"kvorum.internal/kvorum.git/client/go/internal/wire"
 )
 
+// closePatience is how long Close waits for the calls that clean up. One of them may be stuck in its caller's reader.
+const closePatience = 3 * time.Second
+
 // Config has the settings of a [Cluster].
 type Config struct {
 	Seeds  []transport.Endpoint
@@ -35,6 +38,10 @@ type Cluster struct {
 	lifetime context.Context
 	end      context.CancelCauseFunc
 	tasks    sync.WaitGroup
+	// accepting ends when Close begins. The lifetime lasts until the calls in cleanups have returned.
+	accepting     context.Context
+	stopAccepting context.CancelFunc
+	cleanups      sync.WaitGroup
 
 	topology atomic.Pointer[routing.Topology]
 	// newest has the newest layout seen so far. Its members are asked first, because a removed node may report a stale list.
@@ -57,6 +64,7 @@ type Cluster struct {
 func Connect(ctx context.Context, config Config) (*Cluster, error) {
 	c := &Cluster{config: config, suspect: make(chan struct{}, 1), links: map[wire.NodeID]*link{}, refreshed: make(chan struct{})}
 	c.lifetime, c.end = context.WithCancelCause(context.Background())
+	c.accepting, c.stopAccepting = context.WithCancel(context.Background())
 	c.operations.New = newOperation
 	c.spread.Store(rand.Uint64N(1024))
 	c.hedging.budget = hedgesSaved * hedgeCost
@@ -72,11 +80,30 @@ func Connect(ctx context.Context, config Config) (*Cluster, error) {
 
 // Close fails all calls, and waits for the goroutines that [Cluster.Go] has started.
 func (c *Cluster) Close() {
+	c.awaitCleanups()
 	// With the lock, no goroutine is added after the wait has begun.
 	c.mutex.Lock()
 	c.end(ErrClosed)
 	c.mutex.Unlock()
 	c.tasks.Wait()
+}
+
+// awaitCleanups interrupts the calls of [Cluster.BindWithCleanup], and waits for them while the connections are still open.
+func (c *Cluster) awaitCleanups() {
+	// With the lock, no call is added after the wait has begun.
+	c.mutex.Lock()
+	c.stopAccepting()
+	c.mutex.Unlock()
+	returned := make(chan struct{})
+	go func() {
+		c.cleanups.Wait()
+		close(returned)
+	}()
+	select {
+	case <-returned:
+	case <-c.lifetime.Done():
+	case <-time.After(closePatience):
+	}
 }
 
 // Go runs a task in a goroutine for which Close waits. The task must end with [Cluster.Lifetime]. It is not run after Close.
@@ -103,9 +130,28 @@ func (c *Cluster) Bind(ctx context.Context) (context.Context, context.CancelFunc
 	}
 }
 
+// BindWithCleanup is like [Cluster.Bind] for a call that must undo its work if it is interrupted. Close ends the context first, and
+// lets the call send requests until it has called done, for up to three seconds.
+func (c *Cluster) BindWithCleanup(ctx context.Context) (bound context.Context, done func()) {
+	bound, cancel := context.WithCancelCause(ctx)
+	c.mutex.RLock()
+	defer c.mutex.RUnlock()
+	if c.accepting.Err() != nil {
+		cancel(ErrClosed)
+		return bound, func() {}
+	}
+	c.cleanups.Add(1)
+	stop := context.AfterFunc(c.accepting, func() { cancel(ErrClosed) })
+	return bound, func() {
+		stop()
+		cancel(nil)
+		c.cleanups.Done()
+	}
+}
+
 // Interruption returns why a call must end now: the context has ended, or the client is closed. Otherwise it returns nil.
 func (c *Cluster) Interruption(ctx context.Context) error {
-	if c.lifetime.Err() != nil {
+	if c.lifetime.Err() != nil || c.accepting.Err() != nil && context.Cause(ctx) == ErrClosed {
 		return ErrClosed
 	}
 	return Ended(ctx)

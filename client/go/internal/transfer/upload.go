@@ -64,8 +64,8 @@ func Store(ctx context.Context, c *cluster.Cluster, call cluster.Call, put *wire
 
 func (u *upload) store(ctx context.Context, call cluster.Call, value io.Reader) (*wire.PutResponse, error) {
 	c, put := u.cluster, u.put
-	ctx, cancel := c.Bind(ctx)
-	defer cancel()
+	ctx, unbind := c.BindWithCleanup(ctx)
+	defer unbind()
 	source, size := newSource(ctx, value)
 	defer source.close()
 	if size > wire.Parts*wire.PartBytes {
