@@ -18,6 +18,8 @@ const (
 	ConnectPatience = 2 * time.Second
 	// dialPatience also covers the lookup of a name. A resolver waits five seconds for each name server that is down.
 	dialPatience = 12 * time.Second
+	// portAdvice names both causes, because a port forward to a stopped node accepts a connection and then closes it.
+	portAdvice = "check that the node is running and that this is its client port"
 )
 
 // A Dialer opens connections.
@@ -36,7 +38,7 @@ type RefusedError struct {
 func (e *RefusedError) Error() string { return "the node refused the connection" }
 
 // ErrNoTLS says that the handshake ended before the peer had shown a certificate.
-var ErrNoTLS = errors.New("the port does not speak TLS: check that it is a node's client port")
+var ErrNoTLS = errors.New("the port does not answer in TLS: " + portAdvice)
 
 // Dial connects and exchanges greetings. The caller must then run [Conn.Serve].
 func (d Dialer) Dial(ctx context.Context, endpoint Endpoint) (*Conn, error) {
@@ -101,9 +103,9 @@ func (d Dialer) open(socket net.Conn, node wire.NodeID, isPlain bool) (*Conn, er
 	case err == nil:
 		return newConn(socket, stream, welcome), nil
 	case isPlain && (isForeignProtocol(err) || errors.Is(err, wire.ErrMalformed)):
-		hint := "if the node uses TLS, set " + caSetting + "; otherwise check that this is its client port"
+		hint := "if the node uses TLS, set " + caSetting + "; otherwise " + portAdvice
 		if d.Identity != nil {
-			hint = "check that this is a node's client port, and leave out plain:// if it uses TLS"
+			hint = portAdvice + ", and leave out plain:// if it uses TLS"
 		}
 		return nil, fmt.Errorf("%s (no greeting in plaintext: %v)", hint, err)
 	}

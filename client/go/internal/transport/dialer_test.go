@@ -134,6 +134,23 @@ func TestPlaintextIsOnlyForBareLoopbackEndpoints(t *testing.T) {
 	}
 }
 
+func TestAPortThatOnlyClosesMayLeadToAStoppedNode(t *testing.T) {
+	identity := must(IdentityFiles{CA: save(t, toPEM("CERTIFICATE", issue("authority", nil).Leaf.Raw))}.Load())
+	listener := must(net.Listen("tcp", "127.0.0.1:0"))
+	defer listener.Close()
+	go func() {
+		for socket, err := listener.Accept(); err == nil; socket, err = listener.Accept() {
+			socket.Close()
+		}
+	}()
+	for scheme, dialer := range map[string]Dialer{"tls://": {Identity: identity}, "": {Identity: identity}, "plain://": {}} {
+		_, err := dialer.Dial(t.Context(), must(ParseEndpoint(scheme+listener.Addr().String())))
+		if err == nil || !strings.Contains(err.Error(), "the node is running") {
+			t.Errorf("%q: %v", scheme, err)
+		}
+	}
+}
+
 func TestAWrongFileIsNamedButNotShown(t *testing.T) {
 	authority := save(t, toPEM("CERTIFICATE", issue("authority", nil).Leaf.Raw))
 	wrong := save(t, "-----BEGIN 5ec2e7-----\nAAAA\n-----END 5ec2e7-----")
