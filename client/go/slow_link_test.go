@@ -17,9 +17,9 @@ type slowLink struct {
 	// addresses has the link's address for that of each node.
 	addresses map[string]string
 	mutex     sync.Mutex
-	// pieces counts the requests that send or fetch a piece.
-	pieces atomic.Int32
-	// freezes makes the next connection with such a request go silent.
+	// carried counts the bytes in both directions.
+	carried atomic.Int64
+	// freezes makes the next connection with a large request or a range go silent.
 	freezes atomic.Bool
 }
 
@@ -44,6 +44,7 @@ func startSlowLink(t *testing.T) (*slowLink, *Client) {
 
 // carry writes a frame at about 1.6 MB/s.
 func (l *slowLink) carry(frame []byte, target net.Conn) {
+	l.carried.Add(int64(len(frame)))
 	for chunk := range slices.Chunk(frame, 32<<10) {
 		l.mutex.Lock()
 		time.Sleep(time.Duration(len(chunk)) * 600 * time.Nanosecond)
@@ -61,11 +62,9 @@ func (l *slowLink) carryRequests(client, server net.Conn) {
 	}
 	for body, err := wire.ReadBody(client); err == nil; body, err = wire.ReadBody(client) {
 		request := must(wire.DecodeRequest(body))
-		if request.Tag() == wire.RequestPutPiece || request.Tag() == wire.RequestGetRange {
-			if l.pieces.Add(1); l.freezes.Swap(false) {
-				io.Copy(io.Discard, client)
-				return
-			}
+		if (len(body) >= wire.ValueBytes || request.Tag() == wire.RequestGetRange) && l.freezes.Swap(false) {
+			io.Copy(io.Discard, client)
+			return
 		}
 		l.carry(wire.AppendRequest(nil, must(wire.RequestID(body)), request), server)
 	}
@@ -88,17 +87,34 @@ func (l *slowLink) carryResponses(server, client net.Conn) {
 }
 
 // This test is not parallel, because a node that other tests keep from answering is rightly hedged.
-func TestAPieceOnASlowLinkIsNotHedged(t *testing.T) {
+func TestASlowLinkCarriesLargeRequestsAndAnswersOnce(t *testing.T) {
+	const size = 3 << 20
 	link, client := startSlowLink(t)
-	ctx, bucket, key := t.Context(), client.Bucket("default"), newKey(t)
-	must(bucket.Put(ctx, key, make([]byte, 3<<20)))
-	if count := link.pieces.Swap(0); count != 1 {
-		t.Errorf("the piece was sent %d times", count)
+	ctx, bucket, large, prefix := t.Context(), client.Bucket("default"), newKey(t), newKey(t)
+	expectOnce := func(name string) {
+		if carried := link.carried.Swap(0); carried > size*5/4 {
+			t.Errorf("%s: %d bytes were carried for %d", name, carried, size)
+		}
 	}
-	must(io.ReadAll(must(bucket.Open(ctx, key))))
-	if count := link.pieces.Load(); count != 1 {
-		t.Errorf("the piece was fetched %d times", count)
+	must(bucket.Put(ctx, large, make([]byte, size)))
+	expectOnce("upload")
+	must(io.ReadAll(must(bucket.Open(ctx, large))))
+	expectOnce("download")
+
+	var items []BatchItem
+	keys := []string{prefix + "a", prefix + "b", prefix + "c"}
+	for _, key := range keys {
+		items = append(items, BatchItem{Key: key, Value: make([]byte, size/len(keys))})
 	}
+	must(bucket.PutBatch(ctx, items, WithW(3)))
+	expectOnce("batch of puts")
+	// The answer takes more than the half of this time that an attempt gets at first.
+	must(bucket.GetBatch(ctx, keys, WithTimeout(3400*time.Millisecond)))
+	expectOnce("batch of gets")
+	for _, err := range must(bucket.Watch(prefix, nil)).CatchUp(ctx) {
+		check(err)
+	}
+	expectOnce("watch")
 }
 
 func TestAPieceAtAFrozenNodeIsHedged(t *testing.T) {
@@ -112,5 +128,16 @@ func TestAPieceAtAFrozenNodeIsHedged(t *testing.T) {
 	// Without a hedge, each waits for its first attempt to expire.
 	if took := time.Since(begun); took > patience {
 		t.Errorf("the transfers took %v", took)
+	}
+}
+
+func TestALargePutAtAFrozenNodeIsHedged(t *testing.T) {
+	t.Parallel()
+	link, client := startSlowLink(t)
+	begun := time.Now()
+	link.freezes.Store(true)
+	must(client.Bucket("default").Put(t.Context(), newKey(t), make([]byte, wire.ValueBytes)))
+	if took := time.Since(begun); took > patience/2 {
+		t.Errorf("the put took %v", took)
 	}
 }

@@ -22,7 +22,7 @@ const (
 
 // attempt sends the request to the best node, and sets the time of the next attempt. It may wait, so it returns the current time.
 func (o *operation) attempt(now time.Time) time.Time {
-	if o.isBulkMoving() {
+	if slices.ContainsFunc(o.flights, o.mayBeMoving) {
 		o.nextAt = now.Add(o.cluster.hedging.delay())
 		return now
 	}
@@ -38,9 +38,23 @@ func (o *operation) attempt(now time.Time) time.Time {
 	return now
 }
 
-// isBulkMoving reports whether an attempt with bulk data may only be on a slow link. A hedge would share that link, and slow it further.
-func (o *operation) isBulkMoving() bool {
-	return o.is(bulk) && slices.ContainsFunc(o.flights, func(f flight) bool { return f.conn.HasMovedWithin(o.cluster.hedging.delay()) })
+// mayBeMoving reports whether a large request or answer may only be on a slow link. A hedge would share that link, and slow it further.
+func (o *operation) mayBeMoving(f flight) bool {
+	idle, isLarge := f.conn.IdleTime(f.ticket, !o.is(write))
+	return isLarge && idle < max(o.cluster.hedging.delay(), f.conn.BufferTime())
+}
+
+// prolongMovingFlights gives more time to the attempts whose bytes are seen to move, because another one would have to start over.
+func (o *operation) prolongMovingFlights(now time.Time) {
+	for index, f := range o.flights {
+		if now.Before(f.giveUpAt) {
+			continue
+		}
+		patience := min(longestHedgeDelay, now.Sub(f.ticket.SentAt)/2)
+		if idle, isLarge := f.conn.IdleTime(f.ticket, !o.is(write)); isLarge && idle < patience {
+			o.flights[index].giveUpAt = now.Add(min(patience, o.end.Add(o.grace).Sub(now)))
+		}
+	}
 }
 
 // firstOwner is the shortcut for the usual first attempt. It neither waits nor allocates, and returns nil in all other cases.

@@ -65,7 +65,8 @@ type flight struct {
 // An operation is the state of a running call.
 //
 // Each attempt gets half of the remaining time, so that another node can be tried if one hangs. An unusually slow attempt is hedged:
-// the operation is also sent to another node with the same id, and the first success wins.
+// the operation is also sent to another node with the same id, and the first success wins. Neither applies while the bytes of a large
+// request or answer are moving.
 type operation struct {
 	cluster *Cluster
 	ctx     context.Context
@@ -147,7 +148,9 @@ func (o *operation) run() (wire.Response, *Failure) {
 		}
 		answer, ok := o.await(now)
 		if !ok {
-			o.expireFlights(time.Now())
+			now = time.Now()
+			o.prolongMovingFlights(now)
+			o.expireFlights(now)
 		} else if response := o.receive(answer); response != nil {
 			return response, nil
 		} else if o.isOver {

@@ -9,6 +9,7 @@ import (
 	"errors"
 	"fmt"
 	"net"
+	"slices"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -17,12 +18,8 @@ import (
 	"kvorum.internal/kvorum.git/client/go/internal/wire"
 )
 
-const (
-	// Silence is how long a connection must receive nothing after a request to count as silent.
-	Silence = 300 * time.Millisecond
-	// pieceSilence applies while a piece is unanswered. On a slow link, it may spend seconds in buffers where the client sees no progress.
-	pieceSilence = 5 * time.Second
-)
+// Silence is how long a connection must receive nothing after a request to count as silent.
+const Silence = 300 * time.Millisecond
 
 // ErrNotSent says that the connection ended before the request was queued.
 var ErrNotSent = errors.New("the connection closed before the request was sent")
@@ -62,18 +59,14 @@ type Conn struct {
 	// heard counts the reads that returned bytes.
 	heard  atomic.Uint64
 	lastID atomic.Uint64
-	// movedAfter is the time from openedAt until bytes last arrived, or bytes of a piece were last written.
-	movedAfter atomic.Int64
-	openedAt   time.Time
+	progress
 
 	mutex   sync.Mutex
 	hasWork sync.Cond
 	// waiting has a nil channel for a forgotten request.
 	waiting     map[uint64]chan<- Answer
 	frames      []byte
-	pieceFrames [][]byte
-	// unansweredPieces has the ids of the requests that send a piece.
-	unansweredPieces map[uint64]bool
+	largeFrames []largeFrame
 	// unanswered is the first forgotten request after which nothing was heard.
 	unanswered          Ticket
 	isClosed, isRetired bool
@@ -87,10 +80,8 @@ func newConn(socket, stream net.Conn, welcome *wire.WelcomeGreeting) *Conn {
 		slots:   make(chan struct{}, wire.RequestsInFlight),
 		ended:   make(chan struct{}),
 		waiting: map[uint64]chan<- Answer{},
-
-		openedAt:         time.Now(),
-		unansweredPieces: map[uint64]bool{},
 	}
+	c.openedAt, c.loads = time.Now(), map[uint64]*load{}
 	c.hasWork.L = &c.mutex
 	return c
 }
@@ -149,19 +140,37 @@ func (c *Conn) Send(request wire.Request, answers chan<- Answer, now time.Time) 
 		return ticket, ErrNotSent
 	}
 	if pieceFrame != nil {
-		c.pieceFrames = append(c.pieceFrames, pieceFrame)
-		c.unansweredPieces[ticket.id] = true
-	} else {
-		frames := wire.AppendRequest(c.frames, ticket.id, request)
-		if length := len(frames) - len(c.frames) - wire.HeaderBytes; length > wire.FrameBytes {
-			<-c.slots
-			return ticket, &OversizedError{length}
-		}
-		c.frames = frames
+		c.queueLarge(ticket, pieceFrame)
+	} else if err := c.queue(ticket, request); err != nil {
+		<-c.slots
+		return ticket, err
 	}
 	c.waiting[ticket.id] = answers
 	c.hasWork.Signal()
 	return ticket, nil
+}
+
+// queue needs the mutex.
+func (c *Conn) queue(ticket Ticket, request wire.Request) error {
+	start := len(c.frames)
+	frames := wire.AppendRequest(c.frames, ticket.id, request)
+	switch length := len(frames) - start - wire.HeaderBytes; {
+	case length > wire.FrameBytes:
+		return &OversizedError{length}
+	case length >= largeBytes:
+		c.queueLarge(ticket, slices.Clone(frames[start:]))
+		frames = frames[:start]
+	case request.Tag() == wire.RequestGetRange:
+		c.loads[ticket.id] = &load{}
+	}
+	c.frames = frames
+	return nil
+}
+
+// queueLarge needs the mutex.
+func (c *Conn) queueLarge(ticket Ticket, frame []byte) {
+	c.loads[ticket.id] = &load{sentBytes: len(frame)}
+	c.largeFrames = append(c.largeFrames, largeFrame{bytes: frame, load: c.loads[ticket.id]})
 }
 
 // Forget stops waiting for a request. It returns false if that is too late, because the answer is on its way to the channel.
@@ -180,27 +189,15 @@ func (c *Conn) Forget(ticket Ticket) bool {
 }
 
 // IsSilent reports whether nothing has arrived for [Silence] since a forgotten request was sent. That need not be the caller's own
-// request, so callers with short deadlines detect a frozen node too. A connection that is sending a piece is not silent.
+// request, so callers with short deadlines detect a frozen node too. A connection that is sending a large request is not silent.
 func (c *Conn) IsSilent() bool {
-	if c.HasMovedWithin(Silence) {
+	if c.mayBeSending() {
 		return false
 	}
 	c.mutex.Lock()
 	defer c.mutex.Unlock()
 	return !c.unanswered.SentAt.IsZero() && c.unanswered.heard == c.heard.Load() && time.Since(c.unanswered.SentAt) >= Silence
 }
-
-// HasMovedWithin reports whether bytes have arrived within this time, or a piece may still be on its way to the node.
-func (c *Conn) HasMovedWithin(patience time.Duration) bool {
-	c.mutex.Lock()
-	defer c.mutex.Unlock()
-	if len(c.unansweredPieces) > 0 {
-		patience = max(patience, pieceSilence)
-	}
-	return time.Since(c.openedAt)-time.Duration(c.movedAfter.Load()) < patience
-}
-
-func (c *Conn) noteMovement() { c.movedAfter.Store(int64(time.Since(c.openedAt))) }
 
 // Retire closes the connection once no caller waits for an answer.
 func (c *Conn) Retire() {
@@ -242,6 +239,6 @@ func (c *Conn) close() {
 			answers <- Answer{Conn: c}
 		}
 	}
-	c.waiting, c.frames, c.pieceFrames = nil, nil, nil
+	c.waiting, c.frames, c.largeFrames = nil, nil, nil
 	c.hasWork.Signal()
 }

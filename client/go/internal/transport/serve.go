@@ -17,8 +17,6 @@ const (
 	readBytes = 64 << 10
 	// keptWriteBytes is the largest write buffer that is reused. One long batch must not take memory for good.
 	keptWriteBytes = 2 << 20
-	// pieceStepBytes is how much of a piece is written at once. It takes a second at 2 Mbit/s.
-	pieceStepBytes = 256 << 10
 )
 
 // Serve moves frames until the connection or the context ends.
@@ -37,11 +35,11 @@ func (c *Conn) writeFrames() {
 	for c.awaitFrames() {
 		// The callers that are ready to run add their frames first. That saves most system calls, and costs nothing if there are none.
 		runtime.Gosched()
-		frames, pieceFrame := c.takeFrames(spare)
-		if !c.write(frames) || !c.writePiece(pieceFrame) {
+		frames, large := c.takeFrames(spare)
+		if !c.write(frames) || !c.writeLarge(large) {
 			return
 		}
-		pieces.Recycle(pieceFrame)
+		pieces.Recycle(large.bytes)
 		if spare = frames[:0]; cap(spare) > keptWriteBytes {
 			spare = nil
 		}
@@ -51,22 +49,22 @@ func (c *Conn) writeFrames() {
 func (c *Conn) awaitFrames() (isOpen bool) {
 	c.mutex.Lock()
 	defer c.mutex.Unlock()
-	for !c.isClosed && len(c.frames) == 0 && len(c.pieceFrames) == 0 {
+	for !c.isClosed && len(c.frames) == 0 && len(c.largeFrames) == 0 {
 		c.hasWork.Wait()
 	}
 	return !c.isClosed
 }
 
-// takeFrames takes only one piece, so that small requests overtake the others.
-func (c *Conn) takeFrames(spare []byte) (frames, pieceFrame []byte) {
+// takeFrames takes only one large frame, so that small requests overtake the others.
+func (c *Conn) takeFrames(spare []byte) (frames []byte, large largeFrame) {
 	c.mutex.Lock()
 	defer c.mutex.Unlock()
 	frames, c.frames = c.frames, spare
-	if len(c.pieceFrames) > 0 {
-		pieceFrame, c.pieceFrames[0] = c.pieceFrames[0], nil
-		c.pieceFrames = c.pieceFrames[1:]
+	if len(c.largeFrames) > 0 {
+		large, c.largeFrames[0] = c.largeFrames[0], largeFrame{}
+		c.largeFrames = c.largeFrames[1:]
 	}
-	return frames, pieceFrame
+	return frames, large
 }
 
 func (c *Conn) write(frames []byte) (ok bool) {
@@ -77,13 +75,17 @@ func (c *Conn) write(frames []byte) (ok bool) {
 	return err == nil
 }
 
-// writePiece writes in steps, so that a piece that leaves slowly is not taken for silence.
-func (c *Conn) writePiece(frame []byte) (ok bool) {
-	for step := range slices.Chunk(frame, pieceStepBytes) {
-		if c.noteMovement(); !c.write(step) {
+// writeLarge writes in steps, so that a request that leaves slowly is not taken for silence.
+func (c *Conn) writeLarge(frame largeFrame) (ok bool) {
+	if frame.load == nil {
+		return true
+	}
+	for step := range slices.Chunk(frame.bytes, largeBytes) {
+		if c.wroteAt.Store(c.now()); !c.write(step) {
 			return false
 		}
 	}
+	frame.load.writtenAt.Store(c.now())
 	return true
 }
 
@@ -94,7 +96,7 @@ func (l listener) Read(buffer []byte) (int, error) {
 	count, err := l.conn.stream.Read(buffer)
 	if count > 0 {
 		l.conn.heard.Add(1)
-		l.conn.noteMovement()
+		l.conn.heardAt.Store(l.conn.now())
 	}
 	return count, err
 }
@@ -112,9 +114,11 @@ func (c *Conn) readFrames() {
 			return
 		}
 		body := newBody(length)
+		c.isInLargeAnswer.Store(length >= largeBytes)
 		if _, err := io.ReadFull(source, body); err != nil {
 			return
 		}
+		c.isInLargeAnswer.Store(false)
 		id, err := wire.RequestID(body)
 		if err != nil {
 			return
@@ -139,7 +143,7 @@ func (c *Conn) takeWaiting(id uint64) chan<- Answer {
 	answers, isKnown := c.waiting[id]
 	if isKnown {
 		delete(c.waiting, id)
-		delete(c.unansweredPieces, id)
+		delete(c.loads, id)
 		<-c.slots
 		c.closeIfRetired()
 	}
