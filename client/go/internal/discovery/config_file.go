@@ -87,7 +87,7 @@ func parent(path string) string {
 	if folder == path {
 		return ""
 	}
-	return strings.TrimRight(folder, "/"+string(filepath.Separator))
+	return strings.TrimRight(filepath.FromSlash(folder), string(filepath.Separator))
 }
 
 const knownSettings = "the settings are endpoints (a list of texts), and the texts cluster, ca, certificate, key, revoked and token_file"
