@@ -26,7 +26,7 @@ use crate::manifest::{Manifest, SavedTrees, Sealed, SegmentRecord, StoreId};
 use crate::options::{OptionsError, ShardOptions};
 use crate::planted::Planted;
 use crate::random::Stream;
-use crate::shard::space::Segments;
+use crate::shard::segments::Segments;
 use crate::shard::trees::Trees;
 use crate::shard::{Recovered, Shard, Unindexed};
 use crate::workers::{Compactor, Indexer, Reader, hinted_keys};

@@ -19,7 +19,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use super::backlog::Region;
 use super::damage::Reindexing;
-use super::space::State;
+use super::segments::State;
 use super::table::{Body, Entry, Placed, Slot, Synced};
 use super::{Life, Shard};
 use crate::clock::{NS_PER_MS, Now};
@@ -570,9 +570,7 @@ impl Shard {
                 self.checkpoint.clean = clean;
                 let reads_before = self.loads.next_job;
                 for id in gone {
-                    if let Some(segment) = self.segments.get_mut(id) {
-                        segment.state = State::Retiring { reads_before };
-                    }
+                    self.segments.update(id, |it| it.state = State::Retiring { reads_before });
                 }
             }
             Err(CheckpointError::Index(IndexError::NoSpace)) if self.life == Life::Open => {

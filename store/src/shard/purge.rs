@@ -6,7 +6,7 @@
 //! segment, so all records that the marker covers are gone by the time that segment is compacted.
 
 use super::Shard;
-use super::space::State;
+use super::segments::State;
 use crate::limits;
 use crate::log::committer::SegmentExtent;
 use crate::log::{SegmentId, SegmentKind};

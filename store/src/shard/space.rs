@@ -1,4 +1,4 @@
-//! Log compaction and disk space: segments and spare files.
+//! Log compaction and disk space.
 //!
 //! **Spares** are preallocated segment files. They make a full disk show up in the background rather than during a commit. When no new
 //! spare can be created, the remaining ones are rationed: client writes are refused first, then peer writes, then deletes. The last spare
@@ -11,15 +11,14 @@
 //! live when the next batch is built join it under their original sequence numbers. A record that is in neither the table nor the index,
 //! and that no marker covers, is never dropped: the index has lost it.
 
-use std::cmp::Reverse;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
-use bytes::Bytes;
 use kvorum_protocol::{Change, RecordKey, VersionEdit};
 
 use super::commit::Move;
 use super::feed::LogReader;
 use super::loads::Operation;
+use super::segments::State;
 use super::table::{Body, Entry, Placed, Slot};
 use super::{Life, Shard};
 use crate::clock::{NS_PER_MS, Now};
@@ -32,301 +31,8 @@ use crate::log::{
     BatchHeader, Copies, EntryBody, Location, LogEntry, Logged, SEGMENT_HEADER_BYTES, SegmentId,
     SegmentKind, is_filled,
 };
-use crate::manifest::SegmentRecord;
-use crate::options::ShardOptions;
 use crate::planted::Planted;
 use crate::request::StoreWrite;
-
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum State {
-    /// The committer appends to it.
-    Active,
-    /// Nothing more is appended to it.
-    Sealed,
-    /// It is sealed, and compaction could not read it. It stays until the next startup.
-    Unreadable,
-    /// Compaction has moved all live entries. The file can be freed after a checkpoint covers this sequence. An unreadable frame that is
-    /// still referenced keeps the file until its record is repaired.
-    Emptied { after: u64 },
-    /// The manifest no longer lists it. The file is freed once all read jobs below this number have finished.
-    Retiring { reads_before: u64 },
-}
-
-#[derive(Clone, Debug)]
-pub(crate) struct Segment {
-    pub(crate) extent: SegmentExtent,
-    /// Bytes of live frames: those that hold the newest synced version of their key.
-    pub(crate) live: u64,
-    pub(crate) state: State,
-    /// Removal markers, with their sequences, that cover only this segment. They leave the index once it is freed.
-    pub(crate) spent_markers: Vec<(RecordKey, u64)>,
-    /// Bytes of their frames, which count as live until then.
-    pub(crate) spent_bytes: u64,
-    second_copies: SecondCopies,
-}
-
-/// The second copies of removal markers that compaction has moved into a bulk segment since the shard was opened.
-///
-/// The index does not reference them, so they are not among the live bytes. Without this record, a segment that they fill would look empty,
-/// and compaction would move it for ever. After a restart it is moved once more.
-#[derive(Clone, Debug, Default)]
-struct SecondCopies {
-    sequences: Vec<u64>,
-    bytes: u64,
-    /// The highest segment that one of them covers.
-    covers_through: SegmentId,
-}
-
-impl Segment {
-    fn new(extent: SegmentExtent, state: State) -> Segment {
-        let (spent_markers, second_copies) = (Vec::new(), SecondCopies::default());
-        Segment { extent, live: 0, state, spent_markers, spent_bytes: 0, second_copies }
-    }
-
-    /// Forgets this segment's second copies. Those that have moved to another segment stay in `second_copy_in`.
-    fn forget_second_copies(&mut self, second_copy_in: &mut BTreeMap<u64, SegmentId>) {
-        for sequence in std::mem::take(&mut self.second_copies).sequences {
-            if second_copy_in.get(&sequence) == Some(&self.extent.id) {
-                second_copy_in.remove(&sequence);
-            }
-        }
-    }
-
-    /// The bytes that compaction is known to have to move.
-    fn needed(&self) -> u64 {
-        self.live + self.second_copies.bytes
-    }
-
-    fn written(&self) -> u64 {
-        u64::from(self.extent.end.saturating_sub(SEGMENT_HEADER_BYTES))
-    }
-
-    fn dead(&self) -> u64 {
-        self.written().saturating_sub(self.needed())
-    }
-}
-
-#[derive(Clone, Debug, Default)]
-pub(crate) struct Segments {
-    segments: BTreeMap<SegmentId, Segment>,
-    next: SegmentId,
-    /// For each marker among the segments' second copies, by its sequence: the segment that got it last.
-    second_copy_in: BTreeMap<u64, SegmentId>,
-}
-
-impl Segments {
-    /// The segments that recovery found, all sealed.
-    pub(crate) fn recovered(extents: Vec<SegmentExtent>, next: SegmentId) -> Segments {
-        let sealed = |extent: SegmentExtent| (extent.id, Segment::new(extent, State::Sealed));
-        let segments = extents.into_iter().map(sealed).collect();
-        Segments { segments, next, second_copy_in: BTreeMap::new() }
-    }
-
-    /// Sets the live bytes of all segments.
-    pub(crate) fn set_live(&mut self, live: &[(SegmentId, u64)]) {
-        for segment in self.segments.values_mut() {
-            segment.live = 0;
-        }
-        for (id, bytes) in live {
-            if let Some(segment) = self.segments.get_mut(id) {
-                segment.live = *bytes;
-            }
-        }
-    }
-
-    /// Records the segments that a commit wrote to. A new segment seals the active one of its kind.
-    pub(crate) fn extend(&mut self, extents: &[SegmentExtent]) {
-        for extent in extents {
-            if let Some(known) = self.segments.get_mut(&extent.id) {
-                known.extent = *extent;
-                continue;
-            }
-            for other in self.segments.values_mut() {
-                if other.extent.kind == extent.kind && other.state == State::Active {
-                    other.state = State::Sealed;
-                }
-            }
-            self.next = self.next.max(SegmentId(extent.id.0 + 1));
-            self.segments.insert(extent.id, Segment::new(*extent, State::Active));
-        }
-    }
-
-    /// Nothing more is appended to the active segments.
-    pub(crate) fn seal_active(&mut self) {
-        let active = self.segments.values_mut().filter(|segment| segment.state == State::Active);
-        active.for_each(|segment| segment.state = State::Sealed);
-    }
-
-    /// Counts a frame as live.
-    pub(crate) fn occupy(&mut self, location: Location) {
-        if let Some(segment) = self.segments.get_mut(&location.segment) {
-            segment.live += u64::from(location.length);
-        }
-    }
-
-    /// Counts a frame as dead.
-    pub(crate) fn release(&mut self, location: Location) {
-        if let Some(segment) = self.segments.get_mut(&location.segment) {
-            segment.live = segment.live.saturating_sub(u64::from(location.length));
-        }
-    }
-
-    pub(crate) fn next(&self) -> SegmentId {
-        self.next
-    }
-
-    pub(crate) fn len(&self) -> usize {
-        self.segments.len()
-    }
-
-    pub(crate) fn get_mut(&mut self, id: SegmentId) -> Option<&mut Segment> {
-        self.segments.get_mut(&id)
-    }
-
-    pub(crate) fn iter(&self) -> impl Iterator<Item = &Segment> {
-        self.segments.values()
-    }
-
-    pub(crate) fn remove(&mut self, id: SegmentId) -> Option<Segment> {
-        let mut removed = self.segments.remove(&id)?;
-        removed.forget_second_copies(&mut self.second_copy_in);
-        // Markers are obsolete once all segments that they cover are gone.
-        let oldest = self.segments.keys().next().copied();
-        for segment in self.segments.values_mut() {
-            if Some(segment.second_copies.covers_through) < oldest {
-                segment.forget_second_copies(&mut self.second_copy_in);
-            }
-        }
-        Some(removed)
-    }
-
-    /// Records that compaction has synced the second copy of a marker at this place.
-    pub(crate) fn add_second_copy(&mut self, placed: Placed, covers_through: SegmentId) {
-        if let Some(segment) = self.segments.get_mut(&placed.location.segment) {
-            let copies = &mut segment.second_copies;
-            copies.sequences.push(placed.sequence);
-            copies.bytes += u64::from(placed.location.length);
-            copies.covers_through = copies.covers_through.max(covers_through);
-            self.second_copy_in.insert(placed.sequence, placed.location.segment);
-        }
-    }
-
-    /// Whether the second copy of a marker is known to be in a segment that stays, other than `but`.
-    fn has_second_copy(&self, sequence: u64, but: SegmentId) -> bool {
-        let id = self.second_copy_in.get(&sequence).filter(|id| **id != but);
-        let segment = id.and_then(|id| self.segments.get(id));
-        segment.is_some_and(|segment| matches!(segment.state, State::Active | State::Sealed))
-    }
-
-    /// Resets a segment's obsolete markers, because a restarted compaction counts them again.
-    pub(crate) fn forget_spent(&mut self, id: SegmentId) {
-        if let Some(segment) = self.segments.get_mut(&id) {
-            segment.spent_markers.clear();
-            segment.spent_bytes = 0;
-        }
-    }
-
-    /// Live bytes of a segment.
-    pub(crate) fn live(&self, id: SegmentId) -> usize {
-        self.segments.get(&id).map_or(0, |segment| segment.live as usize)
-    }
-
-    /// Free bytes in the active segment of a kind.
-    pub(crate) fn room(&self, kind: SegmentKind) -> usize {
-        let active = self
-            .segments
-            .values()
-            .find(|segment| segment.state == State::Active && segment.extent.kind == kind);
-        active.map_or(0, |active| active.extent.size.saturating_sub(active.extent.end) as usize)
-    }
-
-    /// Whether a segment other than `but` exists that may hold records covered by a marker.
-    pub(crate) fn any_through(&self, covers_through: SegmentId, but: SegmentId) -> bool {
-        self.segments.range(..=covers_through).any(|(id, _)| *id != but)
-    }
-
-    /// All segments but the retiring ones, whose files may be freed at any moment.
-    pub(crate) fn readable(&self) -> impl Iterator<Item = SegmentExtent> {
-        self.iter().filter(|it| !matches!(it.state, State::Retiring { .. })).map(|it| it.extent)
-    }
-
-    pub(crate) fn is_readable(&self, id: SegmentId) -> bool {
-        self.readable().any(|it| it.id == id)
-    }
-
-    /// The readable segments with their end offsets, main segments first.
-    pub(crate) fn main_first(&self) -> Vec<(SegmentId, SegmentKind, u32)> {
-        let mut all: Vec<_> =
-            self.readable().map(|extent| (extent.id, extent.kind, extent.end)).collect();
-        all.sort_by_key(|(id, kind, _)| (*kind, *id));
-        all
-    }
-
-    /// Picks the next segment to compact. Waiting is cheaper than moving, because overwrites empty most segments. A segment without live
-    /// frames comes first. Next is the one with the most dead bytes, if several are sealed and half of the log is dead (a fifth when space
-    /// is short). Last is the shortest one, if restarts have left many short segments.
-    pub(crate) fn victim(
-        &self,
-        options: &ShardOptions,
-        space_is_short: bool,
-    ) -> Option<SegmentExtent> {
-        let sealed = || self.segments.values().filter(|segment| segment.state == State::Sealed);
-        let deadest =
-            sealed().max_by_key(|segment| (segment.dead(), Reverse(segment.extent.id)))?;
-        if let Some(empty) = sealed().find(|segment| segment.needed() == 0) {
-            return Some(empty.extent);
-        }
-        let dead: u64 = sealed().map(Segment::dead).sum();
-        let written: u64 = sealed().map(Segment::written).sum();
-        let share = if space_is_short {
-            limits::COMPACT_DEAD_SHARE_FULL
-        } else {
-            limits::COMPACT_DEAD_SHARE
-        };
-        // Replicas seal a segment at the same moment, so it counts only once the next one is filled to this shard's share.
-        let unfilled =
-            (100 - usize::from(options.stagger_percent.min(99))) * options.segment_bytes as usize;
-        let is_early = self.room(SegmentKind::Main) * 100 > unfilled;
-        let needed = options.compact_segments + usize::from(is_early);
-        let many = space_is_short || sealed().count() >= needed;
-        if many && dead.saturating_mul(share) >= options.staggered(written) && deadest.dead() > 0 {
-            return Some(deadest.extent);
-        }
-        let short = || sealed().filter(|segment| segment.extent.end < options.segment_bytes / 4);
-        if short().count() <= limits::SHORT_SEGMENTS {
-            return None;
-        }
-        short().min_by_key(|segment| segment.extent.end).map(|segment| segment.extent)
-    }
-
-    /// The segments for a manifest that covers everything written so far, without those that are gone.
-    pub(crate) fn records(&self, gone: &BTreeSet<SegmentId>) -> Vec<SegmentRecord> {
-        let kept = self.segments.values().filter(|segment| {
-            !matches!(segment.state, State::Retiring { .. }) && !gone.contains(&segment.extent.id)
-        });
-        kept.map(|Segment { extent, live, .. }| SegmentRecord {
-            id: extent.id,
-            kind: extent.kind,
-            first_batch: extent.first_batch,
-            last_batch: extent.last_batch,
-            covered: extent.end,
-            end: extent.end,
-            live: *live,
-            listed: Bytes::new(),
-        })
-        .collect()
-    }
-
-    /// Emptied segments that a checkpoint up to `synced` frees, given that all markers up to `fed` are indexed.
-    pub(crate) fn freeable(&self, synced: u64, fed: u64, trust_index: bool) -> BTreeSet<SegmentId> {
-        let freeable = |segment: &&Segment| {
-            let through = if segment.spent_markers.is_empty() { synced } else { fed };
-            let unnamed = trust_index || segment.live <= segment.spent_bytes;
-            matches!(segment.state, State::Emptied { after } if after <= through) && unnamed
-        };
-        self.segments.values().filter(freeable).map(|segment| segment.extent.id).collect()
-    }
-}
 
 /// The spare files and the state of the disk's free space.
 #[derive(Clone, Debug)]
@@ -499,7 +205,7 @@ impl Shard {
     /// The disk has no room for a spare. A checkpoint frees the segments that compaction has emptied.
     fn ran_out(&mut self) {
         self.space.ran_out(self.now);
-        if self.segments.iter().any(|segment| matches!(segment.state, State::Emptied { .. })) {
+        if self.segments.unsealed().any(|segment| matches!(segment.state, State::Emptied { .. })) {
             self.checkpoint.demand();
         }
     }
@@ -580,7 +286,7 @@ impl Shard {
     }
 
     fn retire_job(&mut self) -> Option<CompactJob> {
-        let ready = self.segments.iter().find(|segment| match segment.state {
+        let ready = self.segments.unsealed().find(|segment| match segment.state {
             State::Retiring { reads_before } => self.loads.all_back_before(reads_before),
             _ => false,
         })?;
@@ -646,9 +352,7 @@ impl Shard {
     fn empty(&mut self, segment: SegmentId) {
         self.compaction.victim = None;
         let after = self.commits.newest;
-        if let Some(segment) = self.segments.get_mut(segment) {
-            segment.state = State::Emptied { after };
-        }
+        self.segments.update(segment, |it| it.state = State::Emptied { after });
         // The next regular checkpoint frees its file. An early one is worth its cost only when space or memory is short.
         if self.space.full || self.purge.is_running() {
             self.checkpoint.demand();
@@ -673,9 +377,7 @@ impl Shard {
             Err(StepError::File(_)) => {
                 // Single records may still be readable, so the segment stays.
                 self.compaction.victim = None;
-                if let Some(segment) = self.segments.get_mut(segment) {
-                    segment.state = State::Unreadable;
-                }
+                self.segments.update(segment, |it| it.state = State::Unreadable);
                 return;
             }
         };
@@ -830,9 +532,11 @@ impl Shard {
             return true;
         }
         if !self.segments.any_through(covers_through, victim.segment) {
-            if named && let Some(segment) = self.segments.get_mut(victim.segment) {
-                segment.spent_markers.push((key.clone(), candidate.sequence));
-                segment.spent_bytes += u64::from(candidate.placed.length);
+            if named {
+                self.segments.update(victim.segment, |segment| {
+                    segment.spent_markers.push((key.clone(), candidate.sequence));
+                    segment.spent_bytes += u64::from(candidate.placed.length);
+                });
             }
             return true;
         }
