@@ -302,8 +302,8 @@ fn two_fast_clocks_of_five_keep_no_value_from_being_copied_although_only_three_a
     for node in owners {
         assert_eq!(listed(&mut cluster, node), 1, "at {node}");
         let stat = Get { about_only: true, ..cluster.get_request(&key) };
-        let found = cluster.call(node, Request::Get(stat));
-        assert!(matches!(&found, Response::Get(done) if done.is_found()), "{found:?}");
+        let undecided = RequestError::Unavailable { needed: 5, got: 3, causes: Vec::new() };
+        assert_eq!(cluster.call(node, Request::Get(stat)), Response::Error { error: undecided });
         for stored in [false, true] {
             let (bucket, options) = (bucket(), RequestOptions::new(cluster.new_operation()));
             let get =

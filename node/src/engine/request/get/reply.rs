@@ -36,6 +36,11 @@ impl Get {
         if merged.is_none() && self.is_damaged_everywhere(&self.owners) {
             return self.answer(turn, Response::Error { error: RequestError::Damaged });
         }
+        if look == ReadMode::About
+            && let Some(error) = undecided_expiry(turn, &shown)
+        {
+            return self.answer(turn, Response::Error { error });
+        }
         if let ReadMode::State { .. } = look {
             return self.answer(turn, Response::State(shown.state(merged, context)));
         }
@@ -107,4 +112,17 @@ impl Get {
         };
         self.answer(turn, Response::Error { error });
     }
+}
+
+/// The error for a value that has expired by the known clocks, but may be live by the unknown ones. A read of metadata must not show it,
+/// because a get does not, and must not hide it, because a copy would then lack it. Another node may know more clocks.
+fn undecided_expiry(turn: &Turn<'_>, shown: &Shown) -> Option<RequestError> {
+    let Shown::Values(values) = shown else { return None };
+    let has_expired =
+        |value: &GetValue| value.expires_at_ms.is_some_and(|at| at <= turn.now.wall_ms);
+    values.iter().any(has_expired).then(|| {
+        let capped = |clocks: usize| u8::try_from(clocks).unwrap_or(u8::MAX);
+        let (needed, got) = (capped(turn.view.members.len()), capped(turn.clocks.known() + 1));
+        RequestError::Unavailable { needed, got, causes: Vec::new() }
+    })
 }
