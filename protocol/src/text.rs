@@ -55,13 +55,22 @@ pub fn pem(bytes: &[u8]) -> Cow<'_, [u8]> {
     Cow::Owned(parts.collect::<String>().into_bytes())
 }
 
+/// Whether the output of [`pem`] has traces of more revocation lists than a parser has `found`. Parsers skip a list whose first line is
+/// damaged, or that was appended in another encoding, and its certificates would then be accepted.
+pub fn has_skipped_revocation_list(pem: &[u8], found: usize) -> bool {
+    let text = String::from_utf8_lossy(pem);
+    let first_and_last_lines = text.matches("CRL-").count();
+    // UTF-16 read as UTF-8 has NULs, and two dashes of UTF-8 read as UTF-16 are U+2D2D.
+    first_and_last_lines != 2 * found || text.contains(['\0', '\u{2d2d}'])
+}
+
 fn is_blank(character: char) -> bool {
     character.is_whitespace() || character == BYTE_ORDER_MARK
 }
 
 #[cfg(test)]
 mod tests {
-    use super::{NotText, bare, decode, pem};
+    use super::{NotText, bare, decode, has_skipped_revocation_list, pem};
 
     #[test]
     fn a_file_is_read_alike_however_an_editor_saved_it() {
@@ -93,6 +102,25 @@ mod tests {
             assert_eq!(bare(kept), kept);
         }
     }
+
+    #[test]
+    fn a_revocation_list_that_a_parser_skips_leaves_traces() {
+        let list = "-----BEGIN X509 CRL-----\nAB+/\n-----END X509 CRL-----\r\n";
+        let wide = |text: &str| Vec::from_iter(text.encode_utf16().flat_map(u16::to_le_bytes));
+        let is_skipped = |first: &[u8], second: &[u8]| {
+            has_skipped_revocation_list(&pem(&[first, second].concat()), 1)
+        };
+        assert!(!is_skipped(list.as_bytes(), "Revoked in Köln\n".as_bytes()));
+        assert!(is_skipped(list.as_bytes(), list.replace("-----", "----").as_bytes()));
+        assert!(is_skipped(list.as_bytes(), &list.as_bytes()[24..]));
+        assert!(is_skipped(list.as_bytes(), &wide(list)));
+        let marked = wide(&format!("\u{feff}{list}"));
+        assert!(!is_skipped(&marked, b""));
+        for appended in [list.to_owned(), format!("{list}\n")] {
+            assert!(is_skipped(&marked, appended.as_bytes()));
+        }
+    }
+
     #[test]
     fn pem_is_the_same_however_it_was_pasted() {
         let good = "-----BEGIN CERTIFICATE-----\nAB+/\nCD==\n-----END CERTIFICATE-----\n";

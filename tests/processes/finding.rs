@@ -47,8 +47,13 @@ fn a_default_config_that_cannot_be_read_is_not_skipped() {
     fs::create_dir(&settings).expect("created");
     std::os::unix::fs::symlink("on-a-disk-that-is-not-mounted", settings.join("config.toml"))
         .expect("linked");
-    let mut command = kv::command(home.path());
-    command.args(["get", "k"]).env("XDG_CONFIG_HOME", home.path());
-    let refused = kv::run(command, b"").expect(2);
-    assert!(refused.stderr.contains("config.toml"), "{}", refused.stderr);
+    // Docker creates a directory where a file that it should mount is missing.
+    fs::create_dir_all(home.path().join("mounted/kvorum/config.toml")).expect("created");
+    std::os::unix::fs::symlink("not-mounted", home.path().join("linked")).expect("linked");
+    for config_home in ["", "mounted", "linked"] {
+        let mut command = kv::command(home.path());
+        command.args(["get", "k"]).env("XDG_CONFIG_HOME", home.path().join(config_home));
+        let refused = kv::run(command, b"").expect(2);
+        assert!(refused.stderr.contains("config.toml"), "{}", refused.stderr);
+    }
 }

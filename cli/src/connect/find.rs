@@ -10,7 +10,7 @@
 
 use std::ffi::{OsStr, OsString};
 use std::fs;
-use std::io::ErrorKind;
+use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 
 use kvorum_client::{ConnectError, Endpoint, Identity, Transport};
@@ -63,13 +63,18 @@ impl Environment {
 
 /// Fails if the config file may exist, but cannot be read. A local `kv dev` must not take the place of its cluster.
 fn check_is_absent(path: &Path) -> Outcome<()> {
-    match fs::metadata(path) {
-        Err(error) if error.kind() == ErrorKind::PermissionDenied || path.is_symlink() => {
-            Err(Failure::file("read", path, &error)
-                .advise("Fix that, or name the cluster with --config or --endpoint."))
-        }
-        _ => Ok(()),
+    let error = match fs::metadata(path) {
+        Ok(_) => io::Error::other("it is not a file"),
+        Err(error) => error,
+    };
+    let is_missing = matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory);
+    // A link may lead to a volume that is not mounted.
+    let is_behind_dangling_link = path.ancestors().any(|it| it.is_symlink() && !it.exists());
+    if is_missing && !is_behind_dangling_link {
+        return Ok(());
     }
+    Err(Failure::file("read", path, &error)
+        .advise("Fix that, or name the cluster with --config or --endpoint."))
 }
 
 /// The source of the endpoints.
@@ -167,7 +172,12 @@ pub(crate) fn find(
     };
     let is_of_file = |config: &&ClientConfig| {
         let is_known = |node: &Endpoint| {
-            node.transport == Some(Transport::Tls) || node.node.is_some() || config.lists(node)
+            let is_verified = match node.transport {
+                Some(Transport::Plain) => false,
+                Some(Transport::Tls) => true,
+                Some(Transport::Quic) | None => node.node.is_some(),
+            };
+            is_verified || config.lists(node)
         };
         options.config.is_some() || named.iter().all(is_known)
     };
@@ -368,6 +378,24 @@ pub(super) mod tests {
             let failure = failure.or_else(|| find(&options(&[]), &environment).err());
             assert!(failure.expect("refused").message().ends_with("is not UTF-8"));
         }
+    }
+
+    #[test]
+    fn a_node_id_does_not_make_a_plaintext_endpoint_verified() {
+        let home = tempfile::tempdir().expect("a temporary directory");
+        let (settings, node) = (home.path().join("kvorum"), "ab".repeat(16));
+        fs::create_dir(&settings).expect("created");
+        let token = format!("kvorum_{}_{}", "1".repeat(16), "2".repeat(64));
+        fs::write(settings.join("token"), token).expect("written");
+        let config = format!("endpoints = [\"{node}@127.0.0.1:1\"]\ntoken_file = \"token\"");
+        fs::write(settings.join("config.toml"), config).expect("written");
+        let has_token = |scheme: &str| {
+            let endpoint = format!("{scheme}://{node}@127.0.0.1:1");
+            let found = find(&options(&[&endpoint]), &environment(home.path(), None));
+            found.expect("found").token.is_some()
+        };
+        assert!(has_token("tls"));
+        assert!(!has_token("plain"));
     }
 
     #[test]

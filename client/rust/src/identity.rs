@@ -48,9 +48,11 @@ pub enum IdentityError {
     Tls(#[from] rustls::Error),
 }
 
-/// A file holds no readable revocation list.
+/// A file holds no revocation list, or one that cannot be read.
 #[derive(Debug, thiserror::Error)]
-#[error("there is no revocation list in it: PEM from BEGIN X509 CRL to END X509 CRL is expected")]
+#[error(
+    "there is no revocation list in it, or a damaged one: PEM from BEGIN X509 CRL to END X509 CRL is expected, all in one encoding"
+)]
 pub struct RevocationListError;
 
 const CERTIFICATE: &str = "PEM from BEGIN CERTIFICATE to END CERTIFICATE";
@@ -131,7 +133,7 @@ impl Identity {
         let text = text::pem(lists);
         let lists = CertificateRevocationListDer::pem_slice_iter(&text).collect::<Result<_, _>>();
         let lists: Vec<_> = lists.map_err(|_| RevocationListError)?;
-        if lists.is_empty() {
+        if lists.is_empty() || text::has_skipped_revocation_list(&text, lists.len()) {
             return Err(RevocationListError);
         }
         let mut verifier = self.verifier.clone();

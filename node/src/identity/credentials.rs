@@ -234,7 +234,8 @@ fn lists(pem: &[u8]) -> Option<Vec<CertificateRevocationListDer<'static>>> {
     let lists = CertificateRevocationListDer::pem_slice_iter(pem);
     let lists: Vec<_> = lists.collect::<Result<_, _>>().ok()?;
     let parse = lists.iter().all(|list| BorrowedCertRevocationList::from_der(list).is_ok());
-    (parse && !lists.is_empty()).then_some(lists)
+    let is_complete = !lists.is_empty() && !text::has_skipped_revocation_list(pem, lists.len());
+    (parse && is_complete).then_some(lists)
 }
 
 /// Parses all certificates in a file. `None` if one is invalid or there are none.

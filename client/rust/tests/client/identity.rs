@@ -266,6 +266,9 @@ async fn a_node_on_the_revocation_list_is_refused_with_and_without_its_id() {
         assert!(is_nodes(&causes[0].1, CertificateFault::Revoked), "{causes:?}");
     }
     assert!(identity.refusing(certificate.as_bytes()).is_err());
+    let list = ours.revoke(&serial);
+    let second_is_damaged = format!("{list}{}", list.replace("-----", "----"));
+    assert!(identity.refusing(second_is_damaged.as_bytes()).is_err());
 }
 
 /// The connection errors over TLS and QUIC, for a client with `identity` and a node certified by `authority`.
