@@ -117,7 +117,7 @@ export class Bucket {
     const write = { ...given, tags: { ...given.tags } };
     const { signal, timeoutMs, r, strict, session } = given;
     const { values, context } = await this.#readOld(key, { signal, timeoutMs, r, strict, session });
-    return await this.#writeNew(key, await unlessAborted(Promise.try(combine, values), signal), { ...write, context });
+    return await this.#writeNew(key, await this.#compute(() => combine(values), signal), { ...write, context });
   }
 
   /**
@@ -138,7 +138,7 @@ export class Bucket {
       const [old] = versions;
       // The S3 gateway's tags describe the old bytes.
       const tags = Object.fromEntries(Object.entries(old?.tags ?? {}).filter(([name]) => !name.startsWith(":")));
-      const value = await unlessAborted(Promise.try(compute, old?.value ?? null), given.signal);
+      const value = await this.#compute(() => compute(old?.value ?? null), given.signal);
       try {
         return await this.#writeNew(key, value, { ...given, ifRevision: revision, contentType: old?.contentType ?? undefined, tags });
       } catch (error) {
@@ -336,6 +336,11 @@ export class Bucket {
     } catch (error) {
       throw advised(error, FOR_LARGE);
     }
+  }
+
+  /** Runs the caller's function. An abort or the end of the client does not wait for it. */
+  #compute(compute: () => Bytes | Promise<Bytes>, signal: AbortSignal | undefined): Promise<Bytes> {
+    return this.#cluster.task(signal, (either) => unlessAborted(Promise.try(compute), either));
   }
 
   /** The write of `merge` and `update`. They compute a new value each time, so an operation id cannot make their retry safe. */

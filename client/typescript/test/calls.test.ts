@@ -343,3 +343,10 @@ test("merge takes its options when it is called, and a failed condition can be l
   await assert.rejects(merging, (error) => JSON.stringify(error).includes('"revision":"5"'));
   assert.deepEqual(node.received[1]?.fields[7], [null, [null, [["of", "first"]]]]);
 });
+
+test("closing the client ends a merge whose function is still running", async () => {
+  await using node = await FakeNode.start(({ answer }) => answer(getDone()));
+  const client = await connect(node.endpoint);
+  const forever = () => client.close().then(() => new Promise<string>(() => {}));
+  await assert.rejects(client.bucket().merge("k", forever), { name: "ClosedError", notApplied: true });
+});

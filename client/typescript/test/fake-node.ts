@@ -2,6 +2,7 @@
 
 import { once } from "node:events";
 import { type AddressInfo, createServer, type Socket } from "node:net";
+import { setTimeout } from "node:timers/promises";
 import { encode } from "@msgpack/msgpack";
 import { decodeBody, encodeBody, FrameReader, FrameWriter } from "../src/wire/frames.ts";
 
@@ -32,6 +33,7 @@ export class FakeNode implements AsyncDisposable {
   readonly #sockets = new Set<Socket>();
   readonly #server = createServer((socket) => this.#serve(socket));
   readonly #script: (request: Received) => void;
+  #pace: { bytes: number; everyMs: number } | undefined;
 
   static async start(script: (request: Received) => void): Promise<FakeNode> {
     const node = new FakeNode(script);
@@ -51,13 +53,26 @@ export class FakeNode implements AsyncDisposable {
     return this.received.map(({ tag }) => tag);
   }
 
+  /** From now on, answers are sent in slices with a pause after each. */
+  slowDown(pace: { bytes: number; everyMs: number }): void {
+    this.#pace = pace;
+  }
+
+  async #send(socket: Socket, bytes: Buffer): Promise<void> {
+    if (this.#pace === undefined) return void socket.write(bytes);
+    for (let at = 0; at < bytes.length && !socket.destroyed; at += this.#pace.bytes) {
+      socket.write(bytes.subarray(at, at + this.#pace.bytes));
+      await setTimeout(this.#pace.everyMs);
+    }
+  }
+
   async [Symbol.asyncDispose](): Promise<void> {
     for (const socket of this.#sockets) socket.destroy();
     await this.#server[Symbol.asyncDispose]();
   }
 
   #serve(socket: Socket): void {
-    const writer = new FrameWriter((bytes) => socket.write(bytes));
+    const writer = new FrameWriter((bytes) => void this.#send(socket, bytes));
     const reader = new FrameReader((body) => {
       const { requestId, choice } = decodeBody(body);
       const [tag, ...fields] = choice as [number, ...unknown[]];

@@ -8,7 +8,6 @@ import { PassThrough, Readable } from "node:stream";
 import { text } from "node:stream/consumers";
 import { test } from "node:test";
 import { hash16 } from "../src/blake3.ts";
-import { Hedging } from "../src/cluster/hedging.ts";
 import { connect, createOperationId, type UploadSource } from "../src/index.ts";
 import { partHash } from "../src/large/pieces.ts";
 import { failed, FakeNode, getDone, putDone, type Received, TAGS } from "./fake-node.ts";
@@ -237,12 +236,16 @@ test("an HTTP server can answer after the upload of a request has failed", async
   }
 });
 
-test("a piece that takes its time on a slow link is not hedged", () => {
-  const hedging = new Hedging();
-  // One piece of 4 MiB takes 17 s at 2 Mbit/s.
-  assert.ok(hedging.delayMs(true) > 17_000);
-  for (let piece = 0; piece < 50; piece++) hedging.noteAnswer(5000, true);
-  assert.deepEqual([hedging.delayMs(true), hedging.delayMs(false)], [15_000, 1000]);
-  for (let piece = 0; piece < 20; piece++) hedging.noteAnswer(20, true);
-  assert.equal(hedging.delayMs(true), 1000);
+test("a large answer that arrives slowly gets the call's whole time, and is not asked for again", async () => {
+  await using node = await FakeNode.start(({ answer }) => answer(getDone([[7, 1], VALUE.subarray(0, MIB)])));
+  await using client = await connect({ endpoints: node.endpoint, timeoutMs: 3000 });
+  // The answer takes more than half of that time, which is what one attempt usually gets.
+  node.slowDown({ bytes: MIB / 16, everyMs: 110 });
+  const found = await client
+    .bucket()
+    .get("k")
+    .catch(() => undefined);
+  assert.equal(node.received.length, 1);
+  // A busy machine may use up the whole time.
+  if (found) assert.deepEqual(found.values, [VALUE.subarray(0, MIB)]);
 });

@@ -2,6 +2,7 @@
 //
 // The caller's time limit covers connecting, waiting, backoff and retries. Each attempt gets half of the remaining time, so that another
 // node can be tried if one hangs. An unusually slow attempt is hedged: it is also sent to another node, and the first success wins.
+// Neither applies while the attempt's connection is transmitting a large frame.
 //
 // This is a state machine and not an async loop, so that a request that succeeds at once needs no timer and only one promise.
 
@@ -9,7 +10,7 @@ import { ruleOf } from "../bucket-settings.ts";
 import { AbortError, ClosedError, ConnectionError, KvorumError, TimeoutError } from "../errors.ts";
 import { errorOf, inDoubt, nameBucket, unwrapped } from "../failures.ts";
 import type { Session } from "../session.ts";
-import { type Connection, type Exchange, SILENCE_MS } from "../transport/connection.ts";
+import { type Connection, type Exchange, PROGRESS_MS, SILENCE_MS } from "../transport/connection.ts";
 import { featuresOf } from "../transport/features.ts";
 import type { Failure, Options, Request, Response } from "../wire/messages.ts";
 import { retimed } from "../wire/operation-id.ts";
@@ -54,7 +55,7 @@ class Attempt implements Exchange {
   readonly connection: Connection;
   readonly begunAt: number;
   /** When the node must answer. */
-  readonly dueAt: number;
+  dueAt: number;
   readonly #operation: Operation<ResponseKind>;
 
   constructor(operation: Operation<ResponseKind>, connection: Connection, begunAt: number, dueAt: number) {
@@ -172,6 +173,13 @@ export class Operation<Kind extends ResponseKind> implements Sleeper {
   }
 
   wake(now: number): void {
+    // The pieces of a transfer compete for the link, so one connection may get nothing for a while.
+    const isLinkBusy = isBulk(this.#request) && this.#cluster.isTransmitting(now);
+    for (const attempt of this.#inFlight.filter(({ connection }) => isLinkBusy || connection.isTransmitting(now))) {
+      const againAt = now + SILENCE_MS;
+      attempt.dueAt = Math.max(attempt.dueAt, Math.min(againAt, this.#endsAt));
+      this.#nextAt = Math.max(this.#nextAt, againAt);
+    }
     for (const attempt of this.#inFlight.filter(({ dueAt }) => dueAt + GRACE_MS <= now)) {
       if (!this.#inFlight.includes(attempt)) continue;
       attempt.connection.cancel(attempt);
@@ -278,17 +286,16 @@ export class Operation<Kind extends ResponseKind> implements Sleeper {
     const { hedging } = this.#cluster;
     const leftMs = this.#endsAt - now;
     if (leftMs <= 0) return this.#wait();
-    const hedgeAt = now + hedging.delayMs(isBulk(this.#request));
     if (this.#inFlight.length > 0 && !hedging.spend(now)) {
-      this.#nextAt = hedgeAt;
+      this.#nextAt = now + hedging.delayMs;
       return this.#wait();
     }
     this.#rounds++;
     const attempt = new Attempt(this, connection, now, now + (leftMs > WHOLE_BELOW_MS ? leftMs / 2 : leftMs));
     if (!connection.supports(featuresOf(this.#request))) return this.#onRefusal(attempt, { kind: "OldNode", node: connection.node });
     this.#inFlight = this.#inFlight.length === 0 ? [attempt] : [...this.#inFlight, attempt];
+    const hedgeAt = now + (isBulk(this.#request) ? PROGRESS_MS : hedging.delayMs);
     if (this.#rounds < this.#mostRounds && this.#mayHedge()) this.#nextAt = hedgeAt;
-    if (this.#request.kind === "PutPiece") connection.sendsUntil = hedgeAt;
     this.#wait();
     connection.send(attempt);
   }
@@ -310,7 +317,7 @@ export class Operation<Kind extends ResponseKind> implements Sleeper {
   #succeed(attempt: Attempt, response: Response): void {
     const now = attempt.connection.heardAt;
     const others = this.#inFlight;
-    this.#cluster.hedging.noteAnswer(now - attempt.begunAt, isBulk(this.#request));
+    this.#cluster.hedging.noteAnswer(now - attempt.begunAt);
     this.node = attempt.connection.node;
     this.hadDoubt = this.#finish();
     for (const other of others) {

@@ -10,9 +10,13 @@ import type { NodeGreeting, Request, Response, Welcome } from "../wire/messages.
 import { MalformedError } from "../wire/read.ts";
 import { FEATURES, featuresOf } from "./features.ts";
 import { InFlight } from "./in-flight.ts";
+import { Sender } from "./sender.ts";
 
 /** A connection is silent if it receives nothing for this long while a request waits. */
 export const SILENCE_MS = 300;
+
+/** A large frame counts as moving for this long after its last progress. The kernel hides the progress of what it has buffered. */
+export const PROGRESS_MS = 2000;
 
 export const NO_GREETING = "the connection ended before the greeting";
 
@@ -41,8 +45,6 @@ export class Connection {
   knowsOwners = false;
   /** When the last bytes arrived, by `performance.now()`. They may be only part of a response. */
   heardAt = 0;
-  /** Until then a piece of a large value may still be on its way, and the requests behind it cannot be answered. */
-  sendsUntil = 0;
   isOpen = true;
   readonly isPlain: boolean;
   readonly socket: Socket;
@@ -53,6 +55,8 @@ export class Connection {
   readonly #queued = new Set<Exchange>();
   #greeting: PromiseWithResolvers<NodeGreeting> | undefined;
   #features = 0;
+  /** When a part of a large frame was last sent or received. */
+  #progressAt = -Infinity;
   #isRetired = false;
 
   constructor(createSocket: (onread: OnReadOpts) => Socket) {
@@ -61,6 +65,7 @@ export class Connection {
       this.heardAt = performance.now();
       try {
         reader.push(received.subarray(0, length));
+        if (reader.isInLargeFrame) this.#progressAt = this.heardAt;
       } catch (error) {
         if (!(error instanceof MalformedError)) throw error;
         this.close(new Error(`its answer is malformed: ${error.message}`, { cause: error }));
@@ -70,7 +75,8 @@ export class Connection {
     const socket = createSocket({ buffer: received, callback });
     this.socket = socket;
     this.isPlain = !("encrypted" in socket);
-    this.#writer = new FrameWriter((bytes) => this.isOpen && socket.write(bytes));
+    const sender = new Sender(socket, () => (this.#progressAt = performance.now()));
+    this.#writer = new FrameWriter((bytes) => this.isOpen && sender.write(bytes));
     socket.on("error", (error) => this.close(error));
     socket.on("end", () => this.close());
     socket.on("close", () => this.close());
@@ -92,8 +98,13 @@ export class Connection {
     return welcome;
   }
 
+  /** Whether a large frame is on its way. Requests are then slow because of the link, which another node would share. */
+  isTransmitting(now: number): boolean {
+    return now - this.#progressAt < PROGRESS_MS;
+  }
+
   isSilentSince(since: number, now: number): boolean {
-    return this.heardAt <= since && now >= this.sendsUntil;
+    return this.heardAt <= since && !this.isTransmitting(now);
   }
 
   supports(features: number): boolean {

@@ -69,6 +69,11 @@ export class FrameReader {
     this.#deliver = deliver;
   }
 
+  /** Whether a large frame has arrived in part. */
+  get isInLargeFrame(): boolean {
+    return this.#body !== undefined && this.#body.length > SLAB_BYTES;
+  }
+
   /**
    * Copies what it needs, so the caller may reuse the chunk.
    *

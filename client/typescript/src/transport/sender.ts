@@ -1,0 +1,40 @@
+// Writes large frames in slices. Node.js reports only the end of a write, so a whole frame on a slow link would look like a dead node.
+
+import type { Socket } from "node:net";
+
+const SLICE_BYTES = 128 * 1024;
+
+export class Sender {
+  readonly #socket: Socket;
+  readonly #onProgress: () => void;
+  /** The first one is being written. */
+  readonly #slices: Buffer[] = [];
+
+  constructor(socket: Socket, onProgress: () => void) {
+    this.#socket = socket;
+    this.#onProgress = onProgress;
+  }
+
+  /** The bytes must not change afterwards. */
+  write(bytes: Buffer): void {
+    const isIdle = this.#slices.length === 0;
+    if (isIdle && bytes.length <= SLICE_BYTES) {
+      this.#socket.write(bytes);
+      return;
+    }
+    for (let at = 0; at < bytes.length; at += SLICE_BYTES) this.#slices.push(bytes.subarray(at, at + SLICE_BYTES));
+    if (isIdle) this.#writeNext();
+  }
+
+  #writeNext(): void {
+    const [slice] = this.#slices;
+    if (slice === undefined) return;
+    this.#socket.write(slice, (error) => {
+      // The socket reports the error too, which closes the connection.
+      if (error) return;
+      this.#slices.shift();
+      this.#onProgress();
+      this.#writeNext();
+    });
+  }
+}
