@@ -35,6 +35,14 @@ def test_a_released_lease_runs_no_block(locks):
         pytest.fail("the block has run")
 
 
+def test_a_lease_cannot_be_entered_twice(locks):
+    """The end of the inner block would release it under the outer one."""
+    with locks.acquire(b"nested", ttl=TTL_S) as lease:
+        with pytest.raises(RuntimeError, match="twice"), lease:
+            pytest.fail("the block has run")
+        assert lease.is_held
+
+
 @pytest.mark.filterwarnings("ignore:.*fork")
 def test_a_forked_child_leaves_the_lease_to_its_parent(locks):
     """It neither holds nor releases it."""

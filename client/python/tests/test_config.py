@@ -190,6 +190,9 @@ def test_a_revocation_list_that_would_be_skipped_is_an_error(tmp_path: Path) -> 
     path = tmp_path / "revoked.pem"
     path.write_text(text + text)
     assert _revoked_serials(path) == {7}
+    path.write_text(text[:-23] + text[25:])
+    with pytest.raises(ValueError, match="revocation list is damaged"):
+        _revoked_serials(path)
     for second in (text.encode("utf-16"), text.replace("-----", "----").encode(), text[24:].encode()):
         path.write_bytes(text.encode() + second)
         with pytest.raises(ValueError, match="a revocation list is damaged"):

@@ -220,3 +220,25 @@ def test_a_closed_client_ends_the_calls_that_are_under_way() -> None:
     assert isinstance(put, kvorum.errors.OutcomeUnknown)
     assert isinstance(get, kvorum.NoAnswer)
     assert isinstance(late, kvorum.ConnectError)
+
+
+def test_a_finalizer_in_the_clients_own_thread_does_not_block_it() -> None:
+    said, node = run(
+        """
+        import sys, threading, kvorum
+        with kvorum.connect(sys.argv[1]) as client:
+            ended = threading.Event()
+            def finalizer():
+                try:
+                    client.bucket().put(b"late", b"v")
+                except RuntimeError as error:
+                    print(error)
+                ended.set()
+            # The garbage collector runs finalizers in whichever thread allocates.
+            client._background._loop.call_soon_threadsafe(finalizer)
+            ended.wait()
+            client.bucket().put(b"next", b"v")
+        """
+    )
+    assert said.startswith("a finalizer cannot wait")
+    assert {request.key for request in node.asked} == {b"late", b"next"}

@@ -91,6 +91,9 @@ class _Background(Inherited):
                 work.close()
                 raise ConnectError("this client is closed")
             future = asyncio.run_coroutine_threadsafe(work, self._loop or self._start())
+        if threading.current_thread() is self._thread:
+            # The garbage collector may run a finalizer here, which would wait for its own thread forever.
+            raise RuntimeError("a finalizer cannot wait for the client: the call continues in the background")
         try:
             return future.result()
         except BaseException:

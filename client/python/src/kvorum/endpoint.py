@@ -200,7 +200,10 @@ def _revoked_serials(path: Path) -> set[int]:
     serials: set[int] = set()
     try:
         for text in lists:
-            signed = _elements(_elements(base64.b64decode(text))[0][1])[0][1]
+            # A block with two lists has padding in its middle, or two elements.
+            digits = re.sub(rb"\\[rn]|[\s'\"]", b"", text)
+            ((_, whole),) = _elements(base64.b64decode(digits, validate=True))
+            signed = _elements(whole)[0][1]
             # The third sequence lists the certificates, after the algorithm and the issuer (RFC 5280, 5.1).
             for entries in [content for tag, content in _elements(signed) if tag == _SEQUENCE][2:]:
                 serials.update(int.from_bytes(_elements(entry)[0][1]) for _, entry in _elements(entries))

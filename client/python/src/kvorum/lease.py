@@ -61,11 +61,15 @@ class Lease:
         """The write that takes the lease. It continues if the acquisition is cancelled."""
         self._loss: str | None = None
         self._renewing: asyncio.Task[None] | None = None
+        self._is_entered = False
 
     async def __aenter__(self) -> Self:
         if not self.is_held:
             await self.__aexit__(None, None, None)
             raise self._lost_error()
+        if self._is_entered:
+            raise RuntimeError("a lease cannot be entered twice: the inner block would release it")
+        self._is_entered = True
         return self
 
     async def __aexit__(
