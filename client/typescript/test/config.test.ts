@@ -199,6 +199,7 @@ test("a revocation list that would be skipped is an error", async () => {
   await load("Revoked in Köln\n", first, pem("authority.pem"), second);
   await assert.rejects(load(first, Buffer.from(second, "utf16le")), /revocation list in tls.crl is damaged/);
   await assert.rejects(load(Buffer.from(`\ufeff${first}`, "utf16le"), second.padEnd(200)), /revocation list in tls.crl is damaged/);
+  await assert.rejects(load(first.slice(0, -23), second.slice(25)), /tls.crl is damaged/);
   await assert.rejects(load(first, second.replaceAll("-----", "----")), /revocation list in tls.crl is damaged/);
 });
 
@@ -219,5 +220,6 @@ test("with an authority from the options, only the nodes that the config file li
   const options = { tls: { ca: pem("authority.pem") } };
   const unlisted = await summary(options, { ...environment, KVORUM_ENDPOINTS: "staging:7401" });
   assert.deepEqual([unlisted.token, unlisted.cluster], ["", undefined]);
-  assert.equal((await summary(options, { ...environment, KVORUM_ENDPOINTS: "db1:7401" })).token, TOKEN);
+  const listed = await summary(options, { ...environment, KVORUM_ENDPOINTS: "db1:7401" });
+  assert.deepEqual([listed.token, listed.seeds], [TOKEN, [`${ID}@db1:7401`]]);
 });

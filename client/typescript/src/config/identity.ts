@@ -80,6 +80,7 @@ function privateKey(pem: Pem): string | Buffer | undefined {
 /** OpenSSL's own check would refuse every node of a CA that has no revocation list, so the client compares the serial numbers. */
 function revokedSerials(pem: Pem): bigint[] {
   const lists = parseBlocks(pem, "X509 CRL", (der) => {
+    if (derElements(der).length !== 1) throw new RangeError("a block has several lists");
     const signed = derElements(firstContent(firstContent(der)));
     // The third sequence lists the certificates, after the algorithm and the issuer (RFC 5280, section 5.1).
     const entries = signed.filter(({ tag }) => tag === DER_SEQUENCE)[2];

@@ -152,7 +152,8 @@ export async function resolveSettings(options: ConnectOptions, environment: Node
     throw new ArgumentError("An access token needs an explicit endpoint. Pass one, or set KVORUM_ENDPOINTS.");
   }
   return {
-    seeds: [...seeds, ...withoutAddedIds(found.seeds, seeds)],
+    // With an authority from the options, any node at such an address could belong to another cluster than the file's token.
+    seeds: options.tls === undefined ? [...seeds, ...withoutAddedIds(found.seeds, seeds)] : seeds,
     origin: found.origin,
     identity: options.tls === undefined ? file?.identity : identityOf(options.tls, file, trusted),
     token,

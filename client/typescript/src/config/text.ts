@@ -56,7 +56,8 @@ export function pemBlocks(text: string, origin: string, label: string): { label:
   const wanted = blocks.filter(([, name = ""]) => name.endsWith(label));
   return wanted.map(([, name = "", body = ""]) => {
     const digits = body.replace(/\\[rn]|[\s"']/g, "");
-    if (/[^A-Za-z0-9+/=]/.test(digits)) throw new ArgumentError(`The ${label} in ${origin} is damaged or commented out, or is encrypted.`);
+    if (!/^[A-Za-z0-9+/]*=*$/.test(digits))
+      throw new ArgumentError(`The ${label} in ${origin} is damaged or commented out, or is encrypted.`);
     return { label: name, der: Buffer.from(digits, "base64") };
   });
 }
