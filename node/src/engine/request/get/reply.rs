@@ -36,9 +36,7 @@ impl Get {
         if merged.is_none() && self.is_damaged_everywhere(&self.owners) {
             return self.answer(turn, Response::Error { error: RequestError::Damaged });
         }
-        if look == ReadMode::About
-            && let Some(error) = undecided_expiry(turn, &shown)
-        {
+        if let Some(error) = undecided_expiry(turn, look, &shown) {
             return self.answer(turn, Response::Error { error });
         }
         if let ReadMode::State { .. } = look {
@@ -116,8 +114,8 @@ impl Get {
 
 /// The error for a value that has expired by the known clocks, but may be live by the unknown ones. A read of metadata must not show it,
 /// because a get does not, and must not hide it, because a copy would then lack it. Another node may know more clocks.
-fn undecided_expiry(turn: &Turn<'_>, shown: &Shown) -> Option<RequestError> {
-    let Shown::Values(values) = shown else { return None };
+fn undecided_expiry(turn: &Turn<'_>, look: ReadMode, shown: &Shown) -> Option<RequestError> {
+    let (ReadMode::About, Shown::Values(values)) = (look, shown) else { return None };
     let has_expired =
         |value: &GetValue| value.expires_at_ms.is_some_and(|at| at <= turn.now.wall_ms);
     values.iter().any(has_expired).then(|| {
