@@ -3,15 +3,13 @@
 import { clearTimeout, setTimeout } from "node:timers";
 import { AbortError, KvorumError } from "./errors.ts";
 
-/** A timer that is this late was held up by a blocked event loop. */
-const LATE_MS = 250;
-
-/** Calls `expire` after `ms`. If the event loop was blocked by then, no answer could be read, so the time is granted once more. */
+/** Calls `expire` after `ms`. If the event loop was blocked for most of it, an answer had no chance, so the time is granted once more. */
 export function timeLimit(ms: number, expire: () => void): NodeJS.Timeout {
-  const dueAt = performance.now() + ms;
+  const before = performance.eventLoopUtilization();
   let isExtended = false;
   const timer = setTimeout(() => {
-    if (isExtended || performance.now() < dueAt + LATE_MS) return expire();
+    const hasWaited = performance.eventLoopUtilization(before).idle >= ms / 10;
+    if (isExtended || hasWaited) return expire();
     isExtended = true;
     timer.refresh();
   }, ms);

@@ -200,6 +200,7 @@ test("a revocation list that would be skipped is an error", async () => {
   await assert.rejects(load(first, Buffer.from(second, "utf16le")), /revocation list in tls.crl is damaged/);
   await assert.rejects(load(Buffer.from(`\ufeff${first}`, "utf16le"), second.padEnd(200)), /revocation list in tls.crl is damaged/);
   await assert.rejects(load(first.slice(0, -23), second.slice(25)), /tls.crl is damaged/);
+  await assert.rejects(load(first, second.replaceAll("X509 ", "")), /revocation list in tls.crl is damaged/);
   await assert.rejects(load(first, second.replaceAll("-----", "----")), /revocation list in tls.crl is damaged/);
 });
 

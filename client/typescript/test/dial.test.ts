@@ -61,7 +61,7 @@ test("an HTTP port gets a hint", async () => {
 test("a blocked event loop does not use up the time of the connection", async () => {
   await using node = await FakeNode.start(() => {});
   const dialling = dial(parseEndpoint(node.endpoint), { identity: undefined, token: "" }, new AbortController().signal);
-  Atomics.wait(new Int32Array(new SharedArrayBuffer(4)), 0, 0, CONNECT_MS + 500);
+  Atomics.wait(new Int32Array(new SharedArrayBuffer(4)), 0, 0, CONNECT_MS + 50);
   const connection = await dialling;
   connection.close();
   assert.equal(connection.cluster, "fake");

@@ -201,6 +201,11 @@ test("a stream that has lost its beginning is refused, whichever package made it
   await bucket.upload("k", foreign);
   await assert.rejects(bucket.upload("k", foreign), refusal);
 
+  const older = (members: object) => ({ ...foreign, ...members });
+  for (const used of [older({ _readableState: { endEmitted: true } }), older({ listenerCount: () => 1 })]) {
+    await assert.rejects(bucket.upload("k", used), refusal);
+  }
+
   const flowing = new PassThrough().on("data", () => {});
   const read = once(flowing, "data");
   flowing.write("lost");
@@ -238,9 +243,9 @@ test("an HTTP server can answer after the upload of a request has failed", async
 
 test("a large answer that arrives slowly gets the call's whole time, and is not asked for again", async () => {
   await using node = await FakeNode.start(({ answer }) => answer(getDone([[7, 1], VALUE.subarray(0, MIB)])));
-  await using client = await connect({ endpoints: node.endpoint, timeoutMs: 3000 });
+  await using client = await connect({ endpoints: node.endpoint, timeoutMs: 6000 });
   // The answer takes more than half of that time, which is what one attempt usually gets.
-  node.slowDown({ bytes: MIB / 16, everyMs: 110 });
+  node.slowDown({ bytes: MIB / 16, everyMs: 220 });
   const found = await client
     .bucket()
     .get("k")
@@ -248,4 +253,19 @@ test("a large answer that arrives slowly gets the call's whole time, and is not 
   assert.equal(node.received.length, 1);
   // A busy machine may use up the whole time.
   if (found) assert.deepEqual(found.values, [VALUE.subarray(0, MIB)]);
+});
+
+test("large requests that only the kernel takes do not keep a call at a dead node", async () => {
+  await using node = await FakeNode.start(() => {});
+  await using client = await connect(node.endpoint);
+  const bucket = client.bucket();
+  const load = setInterval(() => void bucket.put("large", VALUE.subarray(0, 200_000)).catch(() => {}), 200);
+  const stop = new AbortController();
+  const reading = bucket.get("k", { signal: stop.signal, timeoutMs: 12_000 }).catch(() => {});
+  // The first attempt gets half of the time, and the second follows it.
+  const count = () => node.tags.filter((tag) => tag === TAGS.get).length;
+  const watching = setInterval(() => count() === 2 && stop.abort(), 20);
+  await reading;
+  [load, watching].forEach(clearInterval);
+  assert.equal(count(), 2);
 });

@@ -106,10 +106,6 @@ export class Cluster {
     return refusal?.kind === "Unauthenticated" ? errorOf(refusal) : error;
   }
 
-  isTransmitting(now: number): boolean {
-    return this.#pool.isTransmitting(now);
-  }
-
   abandon(silent: Connection): void {
     this.#pool.abandon(silent);
     this.membership.doubt();

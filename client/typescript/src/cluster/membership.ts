@@ -5,8 +5,9 @@
 import { clearTimeout, setTimeout } from "node:timers";
 import { addressOf, type Endpoint } from "../config/endpoint.ts";
 import type { Settings } from "../config/settings.ts";
+import { redacted } from "../config/text.ts";
 import { ConnectionError, KvorumError, RequestError, TimeoutError } from "../errors.ts";
-import type { Connection } from "../transport/connection.ts";
+import { type Connection, PROGRESS_MS } from "../transport/connection.ts";
 import { CONNECT_MS, dial, unreachable } from "../transport/dial.ts";
 import { CATALOG } from "../transport/features.ts";
 import { orError, within } from "../waiting.ts";
@@ -149,7 +150,7 @@ export class Membership {
     this.#cluster ??= opened.cluster;
     if (opened.cluster !== this.#cluster) {
       opened.close();
-      return new ConnectionError(`${addressOf(seed)}: the node belongs to the cluster ${opened.cluster}, not ${this.#cluster}`);
+      return new ConnectionError(`${addressOf(seed)}: the node belongs to the cluster ${opened.cluster}, not ${redacted(this.#cluster)}`);
     }
     this.#usesTls ||= !opened.isPlain;
     const connection = this.#pool.adopt(opened);
@@ -192,7 +193,8 @@ export class Membership {
       return new Topology(told, bodyOf(await connection.ask(list, patienceMs), "Buckets").buckets);
     };
     const told = await orError(ask());
-    if (told instanceof TimeoutError && connection.isSilentSince(begunAt, performance.now())) this.#pool.abandon(connection);
+    const isSending = connection.sender.progressAt + PROGRESS_MS > begunAt;
+    if (told instanceof TimeoutError && connection.heardAt < begunAt && !isSending) this.#pool.abandon(connection);
     return told;
   }
 

@@ -2,7 +2,7 @@
 //
 // The caller's time limit covers connecting, waiting, backoff and retries. Each attempt gets half of the remaining time, so that another
 // node can be tried if one hangs. An unusually slow attempt is hedged: it is also sent to another node, and the first success wins.
-// Neither applies while the attempt's connection is transmitting a large frame.
+// Both wait while large frames are making progress ahead of the answer: the link is then the cause, and another node would share it.
 //
 // This is a state machine and not an async loop, so that a request that succeeds at once needs no timer and only one promise.
 
@@ -31,6 +31,12 @@ const WHOLE_BELOW_MS = 500;
 /** The time for transmitting bulk data, on top of the deadline: enough for three pieces at a time at 2 Mbit/s. */
 const TRANSMISSION_MS = 60_000;
 
+/** That rate, in bytes per millisecond. */
+const SLOW_LINK_RATE = 250;
+
+/** The delay before bulk data is hedged. The pieces of a transfer compete for the link, so one connection may get nothing for a while. */
+const BULK_HEDGE_MS = 5000;
+
 /** How long a step of a large transfer is repeated while nodes are overloaded. */
 const THROTTLED_MS = 600_000;
 
@@ -57,6 +63,11 @@ class Attempt implements Exchange {
   /** When the node must answer. */
   dueAt: number;
   readonly #operation: Operation<ResponseKind>;
+  /** The end of the request's frame among the connection's bytes. */
+  #endByte = 0;
+  #wasBacklogged = false;
+  /** Until then the request may still be on its way. */
+  #arrivesBy = 0;
 
   constructor(operation: Operation<ResponseKind>, connection: Connection, begunAt: number, dueAt: number) {
     this.#operation = operation;
@@ -69,9 +80,29 @@ class Attempt implements Exchange {
     return this.requestId !== 0;
   }
 
+  send(): void {
+    const { connection } = this;
+    connection.send(this);
+    this.#endByte = connection.sentBytes;
+    this.#arrivesBy = this.begunAt + Math.min(connection.unansweredBytes / SLOW_LINK_RATE, PROGRESS_MS);
+  }
+
+  /** Extends the attempt, up to `endsAt`, while the bytes ahead of its answer move. Returns whether a hedge would be too early. */
+  allowForLink(now: number, endsAt: number): boolean {
+    const { takenBytes, progressAt } = this.connection.sender;
+    // Only the frames up to its own count. The kernel takes megabytes of later ones even if the node is dead.
+    const isBacklogged = takenBytes < this.#endByte;
+    let movesUntil = this.connection.isReceiving(now) ? now + SILENCE_MS : 0;
+    if (isBacklogged || this.#wasBacklogged) movesUntil = Math.max(movesUntil, progressAt + PROGRESS_MS);
+    this.#wasBacklogged = isBacklogged;
+    this.#arrivesBy = Math.max(this.#arrivesBy, movesUntil);
+    this.dueAt = Math.max(this.dueAt, Math.min(movesUntil, endsAt));
+    return now < this.#arrivesBy;
+  }
+
   /** Whether the whole connection hangs, and not only this request. */
   isSilent(now: number): boolean {
-    return now - this.begunAt >= SILENCE_MS && this.connection.isSilentSince(this.begunAt, now);
+    return now - this.begunAt >= SILENCE_MS && now >= this.#arrivesBy && this.connection.heardAt <= this.begunAt;
   }
 
   request(hasWaited: boolean): Request {
@@ -173,12 +204,8 @@ export class Operation<Kind extends ResponseKind> implements Sleeper {
   }
 
   wake(now: number): void {
-    // The pieces of a transfer compete for the link, so one connection may get nothing for a while.
-    const isLinkBusy = isBulk(this.#request) && this.#cluster.isTransmitting(now);
-    for (const attempt of this.#inFlight.filter(({ connection }) => isLinkBusy || connection.isTransmitting(now))) {
-      const againAt = now + SILENCE_MS;
-      attempt.dueAt = Math.max(attempt.dueAt, Math.min(againAt, this.#endsAt));
-      this.#nextAt = Math.max(this.#nextAt, againAt);
+    for (const attempt of this.#inFlight) {
+      if (attempt.allowForLink(now, this.#endsAt)) this.#nextAt = Math.max(this.#nextAt, now + SILENCE_MS);
     }
     for (const attempt of this.#inFlight.filter(({ dueAt }) => dueAt + GRACE_MS <= now)) {
       if (!this.#inFlight.includes(attempt)) continue;
@@ -294,10 +321,10 @@ export class Operation<Kind extends ResponseKind> implements Sleeper {
     const attempt = new Attempt(this, connection, now, now + (leftMs > WHOLE_BELOW_MS ? leftMs / 2 : leftMs));
     if (!connection.supports(featuresOf(this.#request))) return this.#onRefusal(attempt, { kind: "OldNode", node: connection.node });
     this.#inFlight = this.#inFlight.length === 0 ? [attempt] : [...this.#inFlight, attempt];
-    const hedgeAt = now + (isBulk(this.#request) ? PROGRESS_MS : hedging.delayMs);
+    const hedgeAt = now + (isBulk(this.#request) ? BULK_HEDGE_MS : hedging.delayMs);
     if (this.#rounds < this.#mostRounds && this.#mayHedge()) this.#nextAt = hedgeAt;
     this.#wait();
-    connection.send(attempt);
+    attempt.send();
   }
 
   /** A hedged BeginUpload would start a second upload, and a page of digests is slow even on a healthy node. */

@@ -66,11 +66,6 @@ export class Pool {
     return opened ?? (link.failure = failure ?? new ConnectionError(`${member.clientAddress}: connecting is taking too long`));
   }
 
-  /** Whether a large frame is on its way on any connection. */
-  isTransmitting(now: number): boolean {
-    return this.#links.values().some(({ connection }) => connection?.isTransmitting(now));
-  }
-
   /** Closes a silent connection, which releases all requests that wait for it. */
   abandon(silent: Connection): void {
     const link = this.#links.get(silent.node);

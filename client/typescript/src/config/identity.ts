@@ -3,7 +3,7 @@
 import { createPrivateKey, X509Certificate } from "node:crypto";
 import { checkServerIdentity, createSecureContext, type PeerCertificate, type SecureContext } from "node:tls";
 import { ArgumentError } from "../errors.ts";
-import { hasSkippedBlock, pemBlocks } from "./text.ts";
+import { hasSkippedList, pemBlocks } from "./text.ts";
 
 /** PEM text, and the option or file that it came from. */
 export interface Pem {
@@ -42,7 +42,11 @@ export class Identity {
     if (own && !new X509Certificate(own.cert).checkPrivateKey(createPrivateKey(own.key ?? ""))) {
       throw new ArgumentError(`${key.origin} is not the key of the certificate in ${cert.origin}.`);
     }
-    this.context = createSecureContext({ minVersion: "TLSv1.3", ca: roots, ...own });
+    try {
+      this.context = createSecureContext({ minVersion: "TLSv1.3", ca: roots, ...own });
+    } catch (error) {
+      throw new ArgumentError(`The certificate in ${(cert ?? ca).origin} cannot be used: ${(error as Error).message}.`);
+    }
     this.#revoked = new Set(crl && revokedSerials(crl));
   }
 
@@ -86,7 +90,7 @@ function revokedSerials(pem: Pem): bigint[] {
     const entries = signed.filter(({ tag }) => tag === DER_SEQUENCE)[2];
     return entries ? derElements(entries.content).map(({ content }) => BigInt(`0x${firstContent(content).toString("hex")}`)) : [];
   });
-  if (hasSkippedBlock(pem.text, "X509 CRL", lists.length)) {
+  if (hasSkippedList(pem.text, lists.length)) {
     throw new ArgumentError(
       `A revocation list in ${pem.origin} is damaged, or has another encoding. Copy the cluster's revoked.pem again.`,
     );

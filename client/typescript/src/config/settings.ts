@@ -13,7 +13,7 @@ import { bare, decodeText, readText, redacted } from "./text.ts";
 export interface TlsOptions {
   /** The cluster's certificate authority, `authority.pem`. No other root is trusted. */
   ca: string | Uint8Array;
-  /** The client's certificate, `client.pem`. A client with a token needs none. The default is the config file's. */
+  /** The client's certificate, `client.pem`. A client with a token needs none. Without either, the config file's is used. */
   cert?: string | Uint8Array | undefined;
   /** Its private key, `client.key`. */
   key?: string | Uint8Array | undefined;
@@ -69,7 +69,7 @@ function checkNames(given: unknown, owner: string, names: string[]): void {
   if (unknown !== undefined) throw new ArgumentError(`${owner} has no option "${redacted(unknown)}". Its options are ${names.join(", ")}.`);
 }
 
-/** The file's revocation list applies to any node, but its certificate only where its token does. */
+/** The file's revocation list applies to any node, but its certificate only where its token would. */
 function identityOf(tls: TlsOptions, file: ConfigFile | undefined, trusted: ConfigFile | undefined): Identity {
   checkNames(tls, "tls", TLS_OPTIONS);
   const pem = (name: keyof TlsOptions): Pem | undefined => {
@@ -155,7 +155,7 @@ export async function resolveSettings(options: ConnectOptions, environment: Node
     // With an authority from the options, any node at such an address could belong to another cluster than the file's token.
     seeds: options.tls === undefined ? [...seeds, ...withoutAddedIds(found.seeds, seeds)] : seeds,
     origin: found.origin,
-    identity: options.tls === undefined ? file?.identity : identityOf(options.tls, file, trusted),
+    identity: options.tls === undefined ? file?.identity : identityOf(options.tls, file, options.token === undefined ? trusted : undefined),
     token,
     cluster: options.cluster ?? trusted?.cluster,
     timeoutMs: checkTimeout(options.timeoutMs ?? 10_000),

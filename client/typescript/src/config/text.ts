@@ -63,10 +63,10 @@ export function pemBlocks(text: string, origin: string, label: string): { label:
 }
 
 /**
- * Whether a text has traces of more PEM blocks with this label than were found: a damaged first or last line, or a block that was appended
+ * Whether a text has traces of more revocation lists than were found: a damaged first or last line, or a list that was appended
  * in another encoding. UTF-16 read as UTF-8 has NULs, and two dashes of UTF-8 read as UTF-16 are U+2D2D.
  */
-export function hasSkippedBlock(text: string, label: string, found: number): boolean {
-  const lines = text.match(new RegExp(`(?:BEGIN|END) ${label}`, "g"))?.length ?? 0;
+export function hasSkippedList(text: string, found: number): boolean {
+  const lines = text.match(/CRL-/g)?.length ?? 0;
   return lines !== 2 * found || text.includes("\0") || text.includes("\u2d2d");
 }

@@ -54,10 +54,11 @@ export function bytesSource(bytes: Buffer): Source {
 /** The streams and iterators that uploads have taken. Read again, they would end without an error, and so store an empty value. */
 const taken = new WeakSet<object>();
 
-const USED = "The source was already used, and can be read only once. Open it again for each upload, also for a retry.";
+const USED =
+  "The source was already used or has another reader. Open it again for each upload, also for a retry. For an empty value, pass empty bytes.";
 
 /** Packages such as readable-stream, minipass and streamx have stream classes of their own, with only some of these members. */
-type NodeStream = Partial<Readable> & { emittedEnd?: boolean };
+type NodeStream = Partial<Readable> & { emittedEnd?: boolean; _readableState?: { endEmitted?: boolean; ended?: boolean } };
 
 function isNodeStream(given: object): given is NodeStream {
   return "pipe" in given && typeof given.pipe === "function";
@@ -67,7 +68,10 @@ function isNodeStream(given: object): given is NodeStream {
 function isSpent(stream: NodeStream | ReadableStream): boolean {
   if (stream instanceof ReadableStream) return stream.locked || (Readable.isDisturbed(stream) && !isReadable(stream) && !isErrored(stream));
   const hasOtherReader = stream.readableFlowing === true || (stream.listenerCount?.("data") ?? 0) > 0;
-  return Boolean(stream.readableEnded || stream.emittedEnd || (stream.readableDidRead && hasOtherReader));
+  // Older streams of other packages tell only their private state, and not whether they were read.
+  const state = stream instanceof Readable ? undefined : stream._readableState;
+  const hasEnded = stream.readableEnded || stream.emittedEnd || state?.endEmitted || (state?.ended && stream.destroyed);
+  return Boolean(hasEnded || ((stream.readableDidRead ?? true) && hasOtherReader));
 }
 
 /** Destroying the request that an HTTP server has received would close the connection on which the server must answer. */
@@ -120,7 +124,7 @@ class StreamSource implements Source {
   async small(limit: number, signal: AbortSignal): Promise<Buffer | undefined> {
     const room = Buffer.allocUnsafe(limit + 1);
     const head = room.subarray(0, await this.#fill(room, signal));
-    if (head.length === 0 && !this.#mayBeEmpty) throw new ArgumentError(`${USED} To retry an empty value, pass empty bytes.`);
+    if (head.length === 0 && !this.#mayBeEmpty) throw new ArgumentError(USED);
     if (head.length > 0) this.#unread.unshift(head);
     return head.length <= limit ? head : undefined;
   }

@@ -45,27 +45,29 @@ export class Connection {
   knowsOwners = false;
   /** When the last bytes arrived, by `performance.now()`. They may be only part of a response. */
   heardAt = 0;
+  /** The bytes of all frames so far, and of those since the node was last heard. */
+  sentBytes = 0;
+  unansweredBytes = 0;
   isOpen = true;
   readonly isPlain: boolean;
   readonly socket: Socket;
+  readonly sender: Sender;
 
+  readonly #reader = new FrameReader((body) => this.#deliver(body));
   readonly #writer: FrameWriter;
   readonly #sent = new InFlight<Exchange>();
   /** The requests that wait in the client until the node has room. */
   readonly #queued = new Set<Exchange>();
   #greeting: PromiseWithResolvers<NodeGreeting> | undefined;
   #features = 0;
-  /** When a part of a large frame was last sent or received. */
-  #progressAt = -Infinity;
   #isRetired = false;
 
   constructor(createSocket: (onread: OnReadOpts) => Socket) {
-    const reader = new FrameReader((body) => this.#deliver(body));
     const callback = (length: number) => {
       this.heardAt = performance.now();
+      this.unansweredBytes = 0;
       try {
-        reader.push(received.subarray(0, length));
-        if (reader.isInLargeFrame) this.#progressAt = this.heardAt;
+        this.#reader.push(received.subarray(0, length));
       } catch (error) {
         if (!(error instanceof MalformedError)) throw error;
         this.close(new Error(`its answer is malformed: ${error.message}`, { cause: error }));
@@ -75,8 +77,8 @@ export class Connection {
     const socket = createSocket({ buffer: received, callback });
     this.socket = socket;
     this.isPlain = !("encrypted" in socket);
-    const sender = new Sender(socket, () => (this.#progressAt = performance.now()));
-    this.#writer = new FrameWriter((bytes) => this.isOpen && sender.write(bytes));
+    this.sender = new Sender(socket);
+    this.#writer = new FrameWriter((bytes) => this.isOpen && this.sender.write(bytes));
     socket.on("error", (error) => this.close(error));
     socket.on("end", () => this.close());
     socket.on("close", () => this.close());
@@ -86,7 +88,7 @@ export class Connection {
   async greet(token: string): Promise<Welcome> {
     this.#greeting = Promise.withResolvers();
     const hello = { protocolMin: PROTOCOL, protocolMax: PROTOCOL, features: BigInt(FEATURES), auth: Buffer.from(token) };
-    this.#writer.push(encodeBody(0, encodeClientGreeting({ kind: "Hello", body: hello })));
+    this.#push(encodeBody(0, encodeClientGreeting({ kind: "Hello", body: hello })));
     const greeting = await this.#greeting.promise;
     if (greeting.kind === "Refused") throw errorOf(greeting.error);
     const welcome = greeting.body;
@@ -98,13 +100,9 @@ export class Connection {
     return welcome;
   }
 
-  /** Whether a large frame is on its way. Requests are then slow because of the link, which another node would share. */
-  isTransmitting(now: number): boolean {
-    return now - this.#progressAt < PROGRESS_MS;
-  }
-
-  isSilentSince(since: number, now: number): boolean {
-    return this.heardAt <= since && !this.isTransmitting(now);
+  /** Whether a large answer is arriving, behind which the others wait. */
+  isReceiving(now: number): boolean {
+    return this.#reader.isInLargeFrame && now - this.heardAt < PROGRESS_MS;
   }
 
   supports(features: number): boolean {
@@ -168,7 +166,13 @@ export class Connection {
       return;
     }
     exchange.requestId = requestId;
-    this.#writer.push(body);
+    this.#push(body);
+  }
+
+  #push(body: Uint8Array): void {
+    const frameBytes = this.#writer.push(body);
+    this.sentBytes += frameBytes;
+    this.unansweredBytes += frameBytes;
   }
 
   #useRoom(): void {

@@ -5,14 +5,17 @@ import type { Socket } from "node:net";
 const SLICE_BYTES = 128 * 1024;
 
 export class Sender {
+  /** The bytes that the kernel has taken so far. */
+  takenBytes = 0;
+  /** When it last took a slice, by `performance.now()`. */
+  progressAt = -Infinity;
+
   readonly #socket: Socket;
-  readonly #onProgress: () => void;
   /** The first one is being written. */
   readonly #slices: Buffer[] = [];
 
-  constructor(socket: Socket, onProgress: () => void) {
+  constructor(socket: Socket) {
     this.#socket = socket;
-    this.#onProgress = onProgress;
   }
 
   /** The bytes must not change afterwards. */
@@ -20,6 +23,7 @@ export class Sender {
     const isIdle = this.#slices.length === 0;
     if (isIdle && bytes.length <= SLICE_BYTES) {
       this.#socket.write(bytes);
+      this.takenBytes += bytes.length;
       return;
     }
     for (let at = 0; at < bytes.length; at += SLICE_BYTES) this.#slices.push(bytes.subarray(at, at + SLICE_BYTES));
@@ -33,7 +37,8 @@ export class Sender {
       // The socket reports the error too, which closes the connection.
       if (error) return;
       this.#slices.shift();
-      this.#onProgress();
+      this.takenBytes += slice.length;
+      this.progressAt = performance.now();
       this.#writeNext();
     });
   }

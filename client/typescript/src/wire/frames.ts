@@ -139,7 +139,8 @@ export class FrameWriter {
     this.#write = write;
   }
 
-  push(body: Uint8Array): void {
+  /** Returns the length of the frame. */
+  push(body: Uint8Array): number {
     const length = LENGTH_BYTES + body.length;
     if (this.#end + length > this.#slab.length) {
       this.#flush();
@@ -153,6 +154,7 @@ export class FrameWriter {
       this.#isScheduled = true;
       setImmediate(this.#endTurn);
     }
+    return length;
   }
 
   readonly #endTurn = () => {
