@@ -113,8 +113,10 @@ impl HandoverPass {
             if owners.is_empty() || stands_in && targets.iter().all(|it| owners.contains(it)) {
                 continue;
             }
+            // The hint's target is the lost owner, or a former owner whose successor is lost. Either way no owner can take this copy.
             if best_effort.binary_search(&key).is_err()
-                && covered_lost_owners(turn, &key).iter().any(|lost| targets.contains(lost))
+                && targets.iter().any(|it| !owners.contains(it))
+                && !covered_lost_owners(turn, &key).is_empty()
             {
                 self.handovers.waiting.push_back(RecordHandover::keeping(key, owners));
                 continue;
