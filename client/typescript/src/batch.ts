@@ -1,5 +1,6 @@
 // Batches of puts and gets. A batch is not a transaction: each item has its own outcome.
 
+import { performance } from "node:perf_hooks";
 import * as check from "./arguments.ts";
 import type { Cluster } from "./cluster/cluster.ts";
 import { Operation } from "./cluster/operation.ts";

@@ -1,5 +1,6 @@
 // The calls on the keys of one bucket. Each checks its arguments, and leaves routing and retries to the cluster.
 
+import { performance } from "node:perf_hooks";
 import type { Readable } from "node:stream";
 import * as check from "./arguments.ts";
 import { getBatch, putBatch, toBatch } from "./batch.ts";

@@ -4,6 +4,7 @@
 
 import { randomBytes } from "node:crypto";
 import { hostname } from "node:os";
+import { performance } from "node:perf_hooks";
 import { clearTimeout, setTimeout } from "node:timers";
 import { CALL, checkFlag, checkInteger, checkOptions, NO_METADATA, optionNames, toOptions } from "./arguments.ts";
 import { CLEANUP_MS, type Cluster } from "./cluster/cluster.ts";

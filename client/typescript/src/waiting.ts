@@ -1,5 +1,6 @@
 // Waits that an AbortSignal or a time limit can end.
 
+import { performance } from "node:perf_hooks";
 import { clearTimeout, setTimeout } from "node:timers";
 import { AbortError, KvorumError } from "./errors.ts";
 

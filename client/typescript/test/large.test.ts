@@ -206,6 +206,15 @@ test("a stream that has lost its beginning is refused, whichever package made it
     await assert.rejects(bucket.upload("k", used), refusal);
   }
 
+  const cut = older({
+    async *[Symbol.asyncIterator]() {
+      yield await Promise.resolve("half");
+      Object.assign(this, { destroyed: true });
+    },
+  });
+  await assert.rejects(bucket.upload("k", cut), { name: "SourceError" });
+  await assert.rejects(bucket.upload("k", older({ destroyed: true })), refusal);
+
   const flowing = new PassThrough().on("data", () => {});
   const read = once(flowing, "data");
   flowing.write("lost");

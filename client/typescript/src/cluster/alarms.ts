@@ -1,6 +1,7 @@
 // One timer for all operations of a client. Most operations end long before their time, and a timer for each would cost more than a scan.
 
-// All files import their timers. The global ones may be a test's fakes, which never fire.
+// All files import their timers and clock. The global ones may be a test's fakes, which never fire.
+import { performance } from "node:perf_hooks";
 import { clearTimeout, setImmediate, setTimeout } from "node:timers";
 
 /** Wake-ups are rounded up to this, so that many sleepers share a scan. */

@@ -2,6 +2,7 @@
 //
 // A removed node may report a stale member list. So the members of the newest layout seen are asked first, and the endpoints last.
 
+import { performance } from "node:perf_hooks";
 import { clearTimeout, setTimeout } from "node:timers";
 import { addressOf, type Endpoint } from "../config/endpoint.ts";
 import type { Settings } from "../config/settings.ts";

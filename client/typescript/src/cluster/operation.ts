@@ -6,6 +6,7 @@
 //
 // This is a state machine and not an async loop, so that a request that succeeds at once needs no timer and only one promise.
 
+import { performance } from "node:perf_hooks";
 import { ruleOf } from "../bucket-settings.ts";
 import { AbortError, ClosedError, ConnectionError, KvorumError, TimeoutError } from "../errors.ts";
 import { errorOf, inDoubt, nameBucket, unwrapped } from "../failures.ts";
@@ -33,6 +34,9 @@ const TRANSMISSION_MS = 60_000;
 
 /** That rate, in bytes per millisecond. */
 const SLOW_LINK_RATE = 250;
+
+/** The time of one piece at that rate. A tunnel may buffer a whole piece, and so hide its progress. */
+const PIECE_MS = 17_000;
 
 /** The delay before bulk data is hedged. The pieces of a transfer compete for the link, so one connection may get nothing for a while. */
 const BULK_HEDGE_MS = 5000;
@@ -80,11 +84,11 @@ class Attempt implements Exchange {
     return this.requestId !== 0;
   }
 
-  send(): void {
+  send(isPiece: boolean): void {
     const { connection } = this;
     connection.send(this);
     this.#endByte = connection.sentBytes;
-    this.#arrivesBy = this.begunAt + Math.min(connection.unansweredBytes / SLOW_LINK_RATE, PROGRESS_MS);
+    this.#arrivesBy = this.begunAt + Math.min(connection.unansweredBytes / SLOW_LINK_RATE, isPiece ? PIECE_MS : PROGRESS_MS);
   }
 
   /** Extends the attempt, up to `endsAt`, while the bytes ahead of its answer move. Returns whether a hedge would be too early. */
@@ -324,7 +328,7 @@ export class Operation<Kind extends ResponseKind> implements Sleeper {
     const hedgeAt = now + (isBulk(this.#request) ? BULK_HEDGE_MS : hedging.delayMs);
     if (this.#rounds < this.#mostRounds && this.#mayHedge()) this.#nextAt = hedgeAt;
     this.#wait();
-    attempt.send();
+    attempt.send(this.#request.kind === "PutPiece");
   }
 
   /** A hedged BeginUpload would start a second upload, and a page of digests is slow even on a healthy node. */

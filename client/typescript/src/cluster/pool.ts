@@ -1,5 +1,6 @@
 // One connection for each node, opened when it is first needed. A node that cannot be reached is skipped for a moment.
 
+import { performance } from "node:perf_hooks";
 import { parseEndpoint } from "../config/endpoint.ts";
 import { ConnectionError } from "../errors.ts";
 import { type Connection, SILENCE_MS } from "../transport/connection.ts";

@@ -58,7 +58,11 @@ const USED =
   "The source was already used or has another reader. Open it again for each upload, also for a retry. For an empty value, pass empty bytes.";
 
 /** Packages such as readable-stream, minipass and streamx have stream classes of their own, with only some of these members. */
-type NodeStream = Partial<Readable> & { emittedEnd?: boolean; _readableState?: { endEmitted?: boolean; ended?: boolean } };
+type NodeStream = Partial<Readable> & {
+  emittedEnd?: boolean;
+  flowing?: boolean;
+  _readableState?: { endEmitted?: boolean; pipeTo?: object | null };
+};
 
 function isNodeStream(given: object): given is NodeStream {
   return "pipe" in given && typeof given.pipe === "function";
@@ -68,10 +72,11 @@ function isNodeStream(given: object): given is NodeStream {
 function isSpent(stream: NodeStream | ReadableStream): boolean {
   if (stream instanceof ReadableStream) return stream.locked || (Readable.isDisturbed(stream) && !isReadable(stream) && !isErrored(stream));
   const hasOtherReader = stream.readableFlowing === true || (stream.listenerCount?.("data") ?? 0) > 0;
-  // Older streams of other packages tell only their private state, and not whether they were read.
-  const state = stream instanceof Readable ? undefined : stream._readableState;
-  const hasEnded = stream.readableEnded || stream.emittedEnd || state?.endEmitted || (state?.ended && stream.destroyed);
-  return Boolean(hasEnded || ((stream.readableDidRead ?? true) && hasOtherReader));
+  if (stream instanceof Readable) return stream.readableEnded || (stream.readableDidRead && hasOtherReader);
+  // The streams of other packages may not tell whether they were read, and some end without an error once they are destroyed.
+  const hasEnded = stream.readableEnded || stream.emittedEnd || stream._readableState?.endEmitted || stream.destroyed;
+  const isRead = hasOtherReader || stream.flowing || stream._readableState?.pipeTo;
+  return Boolean(hasEnded || (isRead && stream.readableDidRead !== false));
 }
 
 /** Destroying the request that an HTTP server has received would close the connection on which the server must answer. */
@@ -105,6 +110,7 @@ class StreamSource implements Source {
   /** Bytes that the stream has given, and that are not read yet. */
   readonly #unread: Buffer[] = [];
   #isEnded = false;
+  #hasEmittedEnd = false;
   #position = 0;
   #partAt = 0;
   #spool: FileHandle | undefined;
@@ -118,7 +124,10 @@ class StreamSource implements Source {
     this.#chunks = chunksOf(given);
     take(this.#chunks);
     // The iterator reports the error. Without a listener, an error before or after the iteration would end the process.
-    if (isNodeStream(given)) given.on?.("error", () => {});
+    if (isNodeStream(given)) {
+      given.on?.("error", () => {});
+      given.on?.("end", () => (this.#hasEmittedEnd = true));
+    }
   }
 
   async small(limit: number, signal: AbortSignal): Promise<Buffer | undefined> {
@@ -171,7 +180,11 @@ class StreamSource implements Source {
 
   async #next(): Promise<IteratorResult<Bytes>> {
     try {
-      return await this.#chunks.next();
+      const next = await this.#chunks.next();
+      // The iterator of readable-stream 3 takes a destroyed stream for one that has ended.
+      const isCutShort = next.done && isNodeStream(this.#given) && this.#given.destroyed && !this.#hasEmittedEnd;
+      if (isCutShort) throw new Error("the stream was destroyed before its end");
+      return next;
     } catch (cause) {
       const reason = cause instanceof Error ? cause.message : "see the cause";
       throw new SourceError(`The source of the upload has failed: ${reason}`, { cause });

@@ -1,6 +1,7 @@
 // A pipelined connection to one node: a greeting, then requests whose responses arrive in any order.
 
 import type { OnReadOpts, Socket } from "node:net";
+import { performance } from "node:perf_hooks";
 import { ArgumentError, ConnectionError, KvorumError, ProtocolError, TimeoutError } from "../errors.ts";
 import { errorOf, tooLarge } from "../failures.ts";
 import { within } from "../waiting.ts";

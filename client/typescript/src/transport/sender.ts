@@ -1,6 +1,7 @@
 // Writes large frames in slices. Node.js reports only the end of a write, so a whole frame on a slow link would look like a dead node.
 
 import type { Socket } from "node:net";
+import { performance } from "node:perf_hooks";
 
 const SLICE_BYTES = 128 * 1024;
 

@@ -1,5 +1,6 @@
 // Polls every member for the keys that it has changed. It works in rounds, so that the notices of one write usually cause one read.
 
+import { performance } from "node:perf_hooks";
 import { toOptions } from "../arguments.ts";
 import type { Topology } from "../cluster/topology.ts";
 import { ConnectionError, KvorumError } from "../errors.ts";

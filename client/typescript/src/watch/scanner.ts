@@ -1,5 +1,6 @@
 // Compares the digests of all keys with the saved ones, at the start of a watch and after each gap in the notices.
 
+import { performance } from "node:perf_hooks";
 import { setImmediate } from "node:timers/promises";
 import { toOptions } from "../arguments.ts";
 import { KvorumError } from "../errors.ts";

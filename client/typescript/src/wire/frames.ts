@@ -55,6 +55,12 @@ export function decodeBody(body: Buffer): { requestId: number; choice: unknown[]
   return { requestId, choice };
 }
 
+/** Several values share this memory, so the transfer of one must not empty the others. */
+function shared(bytes: Buffer): Buffer {
+  markAsUntransferable(bytes.buffer);
+  return bytes;
+}
+
 /** Cuts a byte stream into the bodies of its frames. */
 export class FrameReader {
   /** The first bytes of a length that a chunk has cut. */
@@ -103,11 +109,8 @@ export class FrameReader {
 
   /** Values are views of this memory. In the pool of Node.js, they would share it with the token and the private key. */
   #allocate(length: number): Buffer {
-    if (length > SLAB_BYTES / 4) return Buffer.allocUnsafeSlow(length);
-    if (length > this.#slab.length) {
-      this.#slab = Buffer.alloc(SLAB_BYTES);
-      markAsUntransferable(this.#slab.buffer);
-    }
+    if (length > SLAB_BYTES / 4) return shared(Buffer.allocUnsafeSlow(length));
+    if (length > this.#slab.length) this.#slab = shared(Buffer.alloc(SLAB_BYTES));
     const room = this.#slab.subarray(0, length);
     this.#slab = this.#slab.subarray(length);
     return room;
