@@ -8,7 +8,7 @@ import { addressOf, type Endpoint } from "../config/endpoint.ts";
 import type { Settings } from "../config/settings.ts";
 import { redacted } from "../config/text.ts";
 import { ConnectionError, KvorumError, RequestError, TimeoutError } from "../errors.ts";
-import { type Connection, PROGRESS_MS } from "../transport/connection.ts";
+import type { Connection } from "../transport/connection.ts";
 import { CONNECT_MS, dial, unreachable } from "../transport/dial.ts";
 import { CATALOG } from "../transport/features.ts";
 import { orError, within } from "../waiting.ts";
@@ -28,6 +28,9 @@ const PATIENCE_MS = 500;
 
 /** How long an endpoint may take before the next one is tried as well. */
 const STAGGER_MS = 250;
+
+/** More than a slow link carries while a node is given time to send the topology. */
+const BACKLOG_BYTES = 128 * 1024;
 
 export class Membership {
   readonly #settings: Settings;
@@ -194,7 +197,8 @@ export class Membership {
       return new Topology(told, bodyOf(await connection.ask(list, patienceMs), "Buckets").buckets);
     };
     const told = await orError(ask());
-    const isSending = connection.sender.progressAt + PROGRESS_MS > begunAt;
+    // Behind large frames the request may not have arrived. Their own attempts will close a dead connection.
+    const isSending = connection.sentBytes - connection.arrivedBytes > BACKLOG_BYTES;
     if (told instanceof TimeoutError && connection.heardAt < begunAt && !isSending) this.#pool.abandon(connection);
     return told;
   }

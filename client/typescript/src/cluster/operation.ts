@@ -35,9 +35,6 @@ const TRANSMISSION_MS = 60_000;
 /** That rate, in bytes per millisecond. */
 const SLOW_LINK_RATE = 250;
 
-/** The time of one piece at that rate. A tunnel may buffer a whole piece, and so hide its progress. */
-const PIECE_MS = 17_000;
-
 /** The delay before bulk data is hedged. The pieces of a transfer compete for the link, so one connection may get nothing for a while. */
 const BULK_HEDGE_MS = 5000;
 
@@ -88,7 +85,9 @@ class Attempt implements Exchange {
     const { connection } = this;
     connection.send(this);
     this.#endByte = connection.sentBytes;
-    this.#arrivesBy = this.begunAt + Math.min(connection.unansweredBytes / SLOW_LINK_RATE, isPiece ? PIECE_MS : PROGRESS_MS);
+    const onSlowLinkMs = (connection.sentBytes - connection.arrivedBytes) / SLOW_LINK_RATE;
+    // A tunnel may buffer whole pieces, and so hide their progress. Other requests have too little time to wait that long.
+    this.#arrivesBy = this.begunAt + (isPiece ? onSlowLinkMs : Math.min(onSlowLinkMs, PROGRESS_MS));
   }
 
   /** Extends the attempt, up to `endsAt`, while the bytes ahead of its answer move. Returns whether a hedge would be too early. */
@@ -114,6 +113,7 @@ class Attempt implements Exchange {
   }
 
   onAnswer(answer: Response | KvorumError): void {
+    this.connection.arrivedBytes = Math.max(this.connection.arrivedBytes, this.#endByte);
     this.#operation.onAnswer(this, answer);
   }
 

@@ -46,9 +46,9 @@ export class Connection {
   knowsOwners = false;
   /** When the last bytes arrived, by `performance.now()`. They may be only part of a response. */
   heardAt = 0;
-  /** The bytes of all frames so far, and of those since the node was last heard. */
+  /** The bytes of all frames so far, and of those that an answer proves to have arrived. */
   sentBytes = 0;
-  unansweredBytes = 0;
+  arrivedBytes = 0;
   isOpen = true;
   readonly isPlain: boolean;
   readonly socket: Socket;
@@ -66,7 +66,6 @@ export class Connection {
   constructor(createSocket: (onread: OnReadOpts) => Socket) {
     const callback = (length: number) => {
       this.heardAt = performance.now();
-      this.unansweredBytes = 0;
       try {
         this.#reader.push(received.subarray(0, length));
       } catch (error) {
@@ -171,9 +170,7 @@ export class Connection {
   }
 
   #push(body: Uint8Array): void {
-    const frameBytes = this.#writer.push(body);
-    this.sentBytes += frameBytes;
-    this.unansweredBytes += frameBytes;
+    this.sentBytes += this.#writer.push(body);
   }
 
   #useRoom(): void {
