@@ -62,6 +62,11 @@ impl Segment {
         Segment { extent, live: 0, state, spent_markers, spent_bytes: 0, second_copies }
     }
 
+    /// A retiring segment is not: its file may be freed at any moment.
+    fn is_readable(&self) -> bool {
+        !matches!(self.state, State::Retiring { .. })
+    }
+
     /// The bytes that compaction is known to have to move.
     fn needed(&self) -> u64 {
         self.live + self.second_copies.bytes
@@ -292,13 +297,13 @@ impl Segments {
         self.segments.range(..=covers_through).any(|(id, _)| *id != but)
     }
 
-    /// All segments but the retiring ones, whose files may be freed at any moment.
+    /// All segments but the retiring ones.
     pub(crate) fn readable(&self) -> impl Iterator<Item = SegmentExtent> {
-        self.iter().filter(|it| !matches!(it.state, State::Retiring { .. })).map(|it| it.extent)
+        self.iter().filter(|segment| segment.is_readable()).map(|segment| segment.extent)
     }
 
     pub(crate) fn is_readable(&self, id: SegmentId) -> bool {
-        self.segments.get(&id).is_some_and(|it| !matches!(it.state, State::Retiring { .. }))
+        self.segments.get(&id).is_some_and(Segment::is_readable)
     }
 
     /// The readable segments with their end offsets, main segments first.
@@ -344,9 +349,10 @@ impl Segments {
 
     /// The segments for a manifest that covers everything written so far, without those that are gone.
     pub(crate) fn records(&self, gone: &BTreeSet<SegmentId>) -> Vec<SegmentRecord> {
-        let kept = self.segments.values().filter(|segment| {
-            !matches!(segment.state, State::Retiring { .. }) && !gone.contains(&segment.extent.id)
-        });
+        let kept = self
+            .segments
+            .values()
+            .filter(|segment| segment.is_readable() && !gone.contains(&segment.extent.id));
         kept.map(|Segment { extent, live, .. }| SegmentRecord {
             id: extent.id,
             kind: extent.kind,
