@@ -56,12 +56,9 @@ def find() -> Found:
         raise ValueError(f"{path} lists no endpoints: add some, or set {ENDPOINTS}")
     else:
         endpoints, origin = [Endpoint("127.0.0.1", port) for port in _DEV_PORTS], _DEV_ORIGIN
-    given, endpoints = endpoints, [config.complete(endpoint) for endpoint in endpoints]
-    # Beyond loopback nothing is sent before the node's certificate is verified.
-    is_for_these = all(
-        config.lists(each) or (not each.plain and (each.node or (config.identity and not each.is_loopback)))
-        for each in endpoints
-    )
+    given = endpoints
+    endpoints = [config.complete(endpoint) for endpoint in given]
+    is_for_these = all(config.lists(each) or config.verifies(each) for each in endpoints)
     # Another member may have taken an address over. A loopback address without an id would be tried in plaintext.
     endpoints += [each for each in given if each not in endpoints and not each.is_loopback]
     if token := bare(os.environ.get(TOKEN, "")):
@@ -122,6 +119,12 @@ class _Config:
     def lists(self, endpoint: Endpoint) -> bool:
         """Whether the file has this endpoint, with the same transport."""
         return any(known == endpoint and known.is_plain == endpoint.is_plain for known in self.endpoints)
+
+    def verifies(self, endpoint: Endpoint) -> bool:
+        """Whether the node's certificate is verified before anything is sent. A bare loopback address is tried in plaintext."""
+        if endpoint.plain:
+            return False
+        return bool(endpoint.node) or (self.identity is not None and not endpoint.is_loopback)
 
     def complete(self, endpoint: Endpoint) -> Endpoint:
         """An endpoint with the node id that the file knows for the same address."""

@@ -88,8 +88,10 @@ export class FrameReader {
   push(received: Buffer): void {
     const unread = received.subarray(this.#fill(received, 0));
     // One copy serves all the small frames of a chunk.
-    const chunk = this.#allocate((this.#rest?.length ?? 0) + unread.length);
-    unread.copy(chunk, this.#rest?.copy(chunk) ?? 0);
+    const restBytes = this.#rest?.length ?? 0;
+    const chunk = this.#allocate(restBytes + unread.length);
+    this.#rest?.copy(chunk);
+    unread.copy(chunk, restBytes);
     let at = 0;
     while (chunk.length - at >= LENGTH_BYTES) {
       const length = chunk.readUInt32BE(at);
