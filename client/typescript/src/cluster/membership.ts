@@ -198,7 +198,7 @@ export class Membership {
     };
     const told = await orError(ask());
     // Behind large frames the request may not have arrived. Their own attempts will close a dead connection.
-    const isSending = connection.sentBytes - connection.arrivedBytes > BACKLOG_BYTES;
+    const isSending = connection.unconfirmedBytes > BACKLOG_BYTES;
     if (told instanceof TimeoutError && connection.heardAt < begunAt && !isSending) this.#pool.abandon(connection);
     return told;
   }

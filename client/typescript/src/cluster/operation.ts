@@ -11,11 +11,12 @@ import { ruleOf } from "../bucket-settings.ts";
 import { AbortError, ClosedError, ConnectionError, KvorumError, TimeoutError } from "../errors.ts";
 import { errorOf, inDoubt, nameBucket, unwrapped } from "../failures.ts";
 import type { Session } from "../session.ts";
-import { type Connection, type Exchange, PROGRESS_MS, SILENCE_MS } from "../transport/connection.ts";
+import { type Connection, SILENCE_MS } from "../transport/connection.ts";
 import { featuresOf } from "../transport/features.ts";
 import type { Failure, Options, Request, Response } from "../wire/messages.ts";
 import { retimed } from "../wire/operation-id.ts";
 import type { Sleeper } from "./alarms.ts";
+import { Attempt } from "./attempt.ts";
 import type { Cluster } from "./cluster.ts";
 import { type Body, bodyOf, isBulk, isTransferStep, isWrite, type ResponseKind, targetOf, unexpected } from "./requests.ts";
 import { type Advice, backoffMs, batchFailure, lacksHolders, needsOtherRule, Retries, settlesRetry } from "./retries.ts";
@@ -31,9 +32,6 @@ const WHOLE_BELOW_MS = 500;
 
 /** The time for transmitting bulk data, on top of the deadline: enough for three pieces at a time at 2 Mbit/s. */
 const TRANSMISSION_MS = 60_000;
-
-/** That rate, in bytes per millisecond. */
-const SLOW_LINK_RATE = 250;
 
 /** The delay before bulk data is hedged. The pieces of a transfer compete for the link, so one connection may get nothing for a while. */
 const BULK_HEDGE_MS = 5000;
@@ -53,73 +51,6 @@ export interface Call {
 /** The longer time limit that a transfer uses after nodes were too slow. */
 export function extended(timeoutMs: number): number {
   return Math.min(4 * timeoutMs, LONGEST_MS);
-}
-
-/** One request of an operation, to one node. */
-class Attempt implements Exchange {
-  requestId = 0;
-  isRetry = false;
-  readonly connection: Connection;
-  readonly begunAt: number;
-  /** When the node must answer. */
-  dueAt: number;
-  readonly #operation: Operation<ResponseKind>;
-  /** The end of the request's frame among the connection's bytes. */
-  #endByte = 0;
-  #wasBacklogged = false;
-  /** Until then the request may still be on its way. */
-  #arrivesBy = 0;
-
-  constructor(operation: Operation<ResponseKind>, connection: Connection, begunAt: number, dueAt: number) {
-    this.#operation = operation;
-    this.connection = connection;
-    this.begunAt = begunAt;
-    this.dueAt = dueAt;
-  }
-
-  get wasSent(): boolean {
-    return this.requestId !== 0;
-  }
-
-  send(isPiece: boolean): void {
-    const { connection } = this;
-    connection.send(this);
-    this.#endByte = connection.sentBytes;
-    const onSlowLinkMs = (connection.sentBytes - connection.arrivedBytes) / SLOW_LINK_RATE;
-    // A tunnel may buffer whole pieces, and so hide their progress. Other requests have too little time to wait that long.
-    this.#arrivesBy = this.begunAt + (isPiece ? onSlowLinkMs : Math.min(onSlowLinkMs, PROGRESS_MS));
-  }
-
-  /** Extends the attempt, up to `endsAt`, while the bytes ahead of its answer move. Returns whether a hedge would be too early. */
-  allowForLink(now: number, endsAt: number): boolean {
-    const { takenBytes, progressAt } = this.connection.sender;
-    // Only the frames up to its own count. The kernel takes megabytes of later ones even if the node is dead.
-    const isBacklogged = takenBytes < this.#endByte;
-    let movesUntil = this.connection.isReceiving(now) ? now + SILENCE_MS : 0;
-    if (isBacklogged || this.#wasBacklogged) movesUntil = Math.max(movesUntil, progressAt + PROGRESS_MS);
-    this.#wasBacklogged = isBacklogged;
-    this.#arrivesBy = Math.max(this.#arrivesBy, movesUntil);
-    this.dueAt = Math.max(this.dueAt, Math.min(movesUntil, endsAt));
-    return now < this.#arrivesBy;
-  }
-
-  /** Whether the whole connection hangs, and not only this request. */
-  isSilent(now: number): boolean {
-    return now - this.begunAt >= SILENCE_MS && now >= this.#arrivesBy && this.connection.heardAt <= this.begunAt;
-  }
-
-  request(hasWaited: boolean): Request {
-    return this.#operation.requestFor(this, hasWaited);
-  }
-
-  onAnswer(answer: Response | KvorumError): void {
-    this.connection.arrivedBytes = Math.max(this.connection.arrivedBytes, this.#endByte);
-    this.#operation.onAnswer(this, answer);
-  }
-
-  onLost(): void {
-    this.#operation.onSilence(this, new ConnectionError("The connection ended before the answer."));
-  }
 }
 
 export class Operation<Kind extends ResponseKind> implements Sleeper {

@@ -46,9 +46,8 @@ export class Connection {
   knowsOwners = false;
   /** When the last bytes arrived, by `performance.now()`. They may be only part of a response. */
   heardAt = 0;
-  /** The bytes of all frames so far, and of those that an answer proves to have arrived. */
+  /** The bytes of all frames so far. */
   sentBytes = 0;
-  arrivedBytes = 0;
   isOpen = true;
   readonly isPlain: boolean;
   readonly socket: Socket;
@@ -60,6 +59,7 @@ export class Connection {
   /** The requests that wait in the client until the node has room. */
   readonly #queued = new Set<Exchange>();
   #greeting: PromiseWithResolvers<NodeGreeting> | undefined;
+  #confirmedBytes = 0;
   #features = 0;
   #isRetired = false;
 
@@ -103,6 +103,16 @@ export class Connection {
   /** Whether a large answer is arriving, behind which the others wait. */
   isReceiving(now: number): boolean {
     return this.#reader.isInLargeFrame && now - this.heardAt < PROGRESS_MS;
+  }
+
+  /** The bytes that may still be on their way to the node. */
+  get unconfirmedBytes(): number {
+    return this.sentBytes - this.#confirmedBytes;
+  }
+
+  /** Notes that an answer proves the arrival of the first `bytes` bytes. */
+  confirm(bytes: number): void {
+    this.#confirmedBytes = Math.max(this.#confirmedBytes, bytes);
   }
 
   supports(features: number): boolean {
