@@ -168,6 +168,9 @@ impl Drop for Dev {
     fn drop(&mut self) {
         let _ = self.child.kill();
         let _ = self.child.wait();
+        if std::thread::panicking() {
+            eprintln!("{}", logs(&self.home));
+        }
         // A running node would prevent the removal of its directory. The test may already be panicking, so give up silently.
         let deadline = Instant::now() + Duration::from_secs(5);
         let nodes = self.node_pids();

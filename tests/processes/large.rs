@@ -16,6 +16,7 @@ use crate::dev::{Dev, directory};
 use crate::kv;
 use crate::merging::bucket;
 use crate::site::Site;
+use crate::transfer::base64;
 use crate::until::until;
 use crate::values::random_bytes;
 
@@ -106,15 +107,18 @@ fn fragments(home: &Path, node: &str, key: &str) -> Vec<PathBuf> {
     of_key.map(|file| file.path()).collect()
 }
 
+/// Whether a node of three has its share of a value, and no unsealed fragment of it.
+fn has_two_fragments(home: &Path, node: &str, key: &str) -> bool {
+    let files = fragments(home, node, key);
+    files.len() == 2 && files.iter().all(|file| file.extension().is_none())
+}
+
 #[test]
 fn an_ordered_repair_brings_back_the_files_that_a_node_has_lost() {
     let home = directory();
     let dev = Dev::start(home.path(), 3);
     let (names, value) = (dev.node_names(), large(5));
-    let has_two = |node: &str, key: &str| {
-        let files = fragments(home.path(), node, key);
-        files.len() == 2 && files.iter().all(|file| file.extension().is_none())
-    };
+    let has_two = |node: &str, key: &str| has_two_fragments(home.path(), node, key);
     let lacking = |key: &str| {
         let told = dev.kv(&["repair", "key", key, "--json", "--timeout", "60s"]).expect(0).json();
         told["large"][0]["lacking"].as_u64()
@@ -445,25 +449,30 @@ fn a_fragment_with_read_errors_is_reported_and_is_reconstructed_once_its_file_is
     let (node, value) = (dev.node_names()[1].clone(), large(2));
     let has_status = |code: i32| (dev.kv(&["status"]).code == Some(code)).then_some(());
     until("healthy", || has_status(0));
-    dev.kv_with_input(&["put", "film", "-"], &value).expect(0);
-    let file = until("the node has its two fragments", || {
-        let mut files = fragments(home.path(), &node, "film");
-        let is_sealed = files.len() == 2 && files.iter().all(|file| file.extension().is_none());
-        files.pop().filter(|_| is_sealed)
+    // A value stays mirrored on two nodes if the third one is slow during the put. So each attempt uses a new value.
+    let mut keys = (0..100).map(|number| format!("film{number}"));
+    let key = until("a value of which each node has two fragments", || {
+        let key = keys.next().expect("one of a hundred values is spread");
+        dev.kv_with_input(&["put", &key, "-"], &value).expect(0);
+        let has_share = |node: &String| has_two_fragments(home.path(), node, &key);
+        dev.node_names().iter().all(has_share).then_some(key)
     });
+    let file = fragments(home.path(), &node, &key).pop().expect("a fragment");
     // A link to itself cannot be opened, even by root.
     fs::remove_file(&file).and_then(|()| symlink(&file, &file)).expect("replaced");
-    let repaired =
-        dev.kv(&["repair", "key", "film", "--json", "--timeout", "60s"]).expect(14).json();
+    let repaired = dev.kv(&["repair", "key", &key, "--json", "--timeout", "60s"]).expect(14).json();
     assert_eq!(repaired["large"][0]["silent"], serde_json::json!([node]));
-    let at_risk = serde_json::json!([{ "bucket": "default", "key": "film", "key_base64": "ZmlsbQ==", "state": "at_risk" }]);
+    let at_risk = serde_json::json!([{ "bucket": "default", "key": key, "key_base64": base64(key.as_bytes()), "state": "at_risk" }]);
     until("the value is listed", || {
         (dev.kv(&["repair", "ls", "--json"]).json()["values"] == at_risk).then_some(())
     });
     dev.kv(&["status"]).expect(10);
 
     fs::remove_file(&file).expect("removed");
-    until("the fragment is back", || file.is_file().then_some(()));
+    // If its disk stalls, another node takes the fragment, and may later hand over a different one.
+    until("the node has two fragments again", || {
+        has_two_fragments(home.path(), &node, &key).then_some(())
+    });
     until("healthy again", || has_status(0));
-    assert!(dev.kv(&["get", "film"]).expect(0).stdout == value);
+    assert!(dev.kv(&["get", &key]).expect(0).stdout == value);
 }
