@@ -12,7 +12,7 @@ from scripted import Drop, Node
 import kvorum
 from kvorum import aio, consensus, errors, messages
 from kvorum.about import described
-from kvorum.connection import SILENCE_S
+from kvorum.progress import SILENCE_S
 
 PUT = messages.PutDone(b"context", messages.Dot(1, 8), (), 2, 0, 2)
 ABOUT = described("text/plain", {"a": "b"})

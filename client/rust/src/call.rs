@@ -4,7 +4,7 @@
 //! node can be tried if one hangs. The last attempt gets all of it.
 //!
 //! An unusually slow attempt is hedged: the operation is also sent to another node with the same id, and the first success wins ("The Tail
-//! at Scale", Dean and Barroso 2013).
+//! at Scale", Dean and Barroso 2013). There is no hedge while a large frame is making progress, because it would share the slow link.
 //!
 //! In a large transfer, `Overloaded` does not count as an attempt, and a timeout extends the deadline. A busy cluster therefore slows a
 //! transfer down instead of failing it.
@@ -306,6 +306,9 @@ impl Shared {
         }
         let nodes = self.nodes(state.call.purpose);
         let hedge_at = now + nodes.hedging().delay();
+        if in_flight.is_moving() {
+            return Some(hedge_at);
+        }
         if !in_flight.is_empty() {
             let mut hedging = nodes.hedging();
             hedging.renew(now);
@@ -959,6 +962,10 @@ impl InFlight {
         self.0.is_empty()
     }
 
+    fn is_moving(&self) -> bool {
+        self.0.iter().any(|attempt| attempt.connection.is_moving())
+    }
+
     /// Starts an attempt with a timeout of `patience`.
     fn send(&mut self, connection: Arc<Connection>, request: Request, patience: Duration) {
         let (begun, reads_before) = (Instant::now(), connection.reads());
@@ -991,6 +998,7 @@ impl InFlight {
         let is_silent = |attempt: &&Attempt| {
             attempt.begun.elapsed() >= limits::SILENCE
                 && attempt.connection.reads() == attempt.reads_before
+                && !attempt.connection.is_moving()
         };
         self.0.iter().filter(is_silent).map(|attempt| &attempt.connection)
     }

@@ -6,14 +6,18 @@
 //!
 //! Invariants:
 //! - A request counts as sent once it is queued for the writing task, even if it never reaches the socket.
-//! - A connection is *silent* only if it received no bytes at all while a request waited. One unanswered request is not enough.
+//! - A connection is *silent* only if it received no bytes at all while a request waited, and is not sending a large frame. One
+//!   unanswered request is not enough.
 //! - Late answers are dropped.
 
+mod progress;
 #[cfg(test)]
 pub(crate) mod tests;
 
 use std::collections::BTreeMap;
+use std::future::poll_fn;
 use std::io;
+use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -37,6 +41,8 @@ use crate::endpoint::Transport;
 use crate::error::ConnectError;
 use crate::limits;
 use crate::transport::{Stream, certificate};
+
+use progress::Progress;
 
 /// The node and the cluster that must answer.
 #[derive(Debug, Clone, Default)]
@@ -135,6 +141,11 @@ impl Connection {
         self.pending.reads()
     }
 
+    /// Whether a large request or response is making progress. A slow link may then be all that delays an answer.
+    pub(crate) fn is_moving(&self) -> bool {
+        self.pending.progress().is_moving(Instant::now())
+    }
+
     /// Fails all pending requests as lost.
     pub(crate) fn give_up(&self) {
         self.pending.close();
@@ -184,7 +195,7 @@ impl Connection {
             Err(_) => match timeout(limits::LAST_LOOK, slot.answer()).await {
                 Ok(Some(response)) => Ok(response),
                 Ok(None) => Err(NoAnswer::Lost),
-                Err(_) if slot.received_nothing() => Err(NoAnswer::Silent),
+                Err(_) if slot.received_nothing() && !self.is_moving() => Err(NoAnswer::Silent),
                 Err(_) => Err(NoAnswer::TimedOut),
             },
         }
@@ -308,6 +319,7 @@ struct Pending {
     table: Mutex<Table>,
     /// See [`Connection::reads`].
     reads: AtomicU64,
+    progress: Mutex<Progress>,
 }
 
 #[derive(Debug, Default)]
@@ -330,6 +342,10 @@ struct Slot {
 impl Pending {
     fn table(&self) -> MutexGuard<'_, Table> {
         self.table.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn progress(&self) -> MutexGuard<'_, Progress> {
+        self.progress.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// A slot with a fresh id; `None` when the connection is closed.
@@ -412,18 +428,50 @@ async fn write(
     mut queue: mpsc::Receiver<Vec<u8>>,
     pending: Arc<Pending>,
 ) {
-    let _closes = ClosesOnDrop(pending);
+    let _closes = ClosesOnDrop(Arc::clone(&pending));
     while let Some(mut batch) = queue.recv().await {
         while batch.len() < limits::WRITE_BATCH_BYTES {
             let Ok(frame) = queue.try_recv() else { break };
             batch.extend_from_slice(&frame);
         }
-        if writer.write_all(&batch).await.is_err() || writer.flush().await.is_err() {
+        let written = match batch.len() < limits::LARGE_FRAME_BYTES {
+            true => writer.write_all(&batch).await,
+            false => write_large(&mut writer, &batch, &pending).await,
+        };
+        if written.is_err() || writer.flush().await.is_err() {
             return;
         }
     }
     // The connection was dropped. A failed shutdown changes nothing.
     let _ = writer.shutdown().await;
+}
+
+/// Like `write_all`, but records the progress.
+async fn write_large(
+    writer: &mut (impl AsyncWrite + Unpin),
+    mut bytes: &[u8],
+    pending: &Pending,
+) -> io::Result<()> {
+    while !bytes.is_empty() {
+        let mut blocked_at = None;
+        let writing = poll_fn(|context| {
+            let polled = Pin::new(&mut *writer).poll_write(context, bytes);
+            if polled.is_pending() {
+                blocked_at.get_or_insert_with(Instant::now);
+            }
+            polled
+        });
+        let written = writing.await?;
+        if written == 0 {
+            return Err(io::ErrorKind::WriteZero.into());
+        }
+        // A write that did not have to wait has only filled the buffer. That also works while the node hangs.
+        if let Some(blocked_at) = blocked_at {
+            pending.progress().note(blocked_at, Instant::now());
+        }
+        bytes = &bytes[written..];
+    }
+    Ok(())
 }
 
 /// Reads frames until the stream ends or is malformed.
@@ -451,9 +499,14 @@ async fn read(
         if buffer.capacity() - buffer.len() < needed {
             buffer.reserve(limits::READ_BYTES.max(missing));
         }
+        let is_large = buffer.len() + missing >= limits::LARGE_FRAME_BYTES;
+        let began = is_large.then(Instant::now);
         match reader.read_buf(buffer).await {
             Ok(0) | Err(_) => return,
             Ok(_) => pending.count_read(),
+        }
+        if let Some(began) = began {
+            pending.progress().note(began, Instant::now());
         }
     }
 }

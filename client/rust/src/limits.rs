@@ -49,6 +49,12 @@ pub const SECOND_LOOK: Duration = Duration::from_millis(50);
 /// shorter pause proves nothing about the node.
 pub const SILENCE: Duration = Duration::from_millis(300);
 
+/// The size from which a frame's progress is tracked. At 2 Mbit/s, a smaller one arrives before it could be hedged.
+pub(crate) const LARGE_FRAME_BYTES: usize = 64 * 1024;
+
+/// The longest pause in a large frame's progress that is put down to a slow link. A node that hangs on such a link costs this long.
+pub(crate) const PROGRESS_PAUSE_LONGEST: Duration = Duration::from_secs(10);
+
 /// How long [`Bucket::update_with`](crate::Bucket::update_with) keeps trying while other writes intervene.
 pub const UPDATE_PATIENCE: Duration = Duration::from_secs(30);
 

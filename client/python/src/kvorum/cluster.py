@@ -2,7 +2,7 @@
 
 The caller's deadline covers connecting, waiting, backoff and retries. Each attempt gets half of the remaining time, so that another
 node can be tried if one hangs. An unusually slow attempt is hedged: the operation is also sent to another node with the same id, and
-the first success wins.
+the first success wins. There is no hedge while a large frame is making progress, because it would share the slow link.
 
 The configured endpoints are needed only to connect. The client then tracks the membership, even when idle, so it survives the
 replacement of every node. A removed node may report a stale member list, so the members of the newest layout seen are asked first.
@@ -17,7 +17,7 @@ from dataclasses import dataclass
 from typing import Any, cast
 
 from kvorum import messages
-from kvorum.connection import CONNECT_PATIENCE_S, SILENCE_S, Connection, Lost, NotSent, Silent
+from kvorum.connection import CONNECT_PATIENCE_S, Connection, Lost, NotSent, Silent
 from kvorum.endpoint import Endpoint, Identity
 from kvorum.errors import (
     AppliedBelowW,
@@ -47,6 +47,7 @@ from kvorum.errors import (
     Unavailable,
     Uncovered,
 )
+from kvorum.progress import SILENCE_S
 from kvorum.routing import Topology
 from kvorum.session import Session
 
@@ -546,8 +547,9 @@ class _Attempt:
 
     @property
     def is_silent(self) -> bool:
-        """Whether no byte has come over its connection since it began, ``SILENCE_S`` ago or longer."""
-        return _now() - self.at >= SILENCE_S and self.connection.heard == self.heard_before
+        """Whether no byte has come over its connection since it began, ``SILENCE_S`` ago or longer, and none is leaving."""
+        has_heard_nothing = _now() - self.at >= SILENCE_S and self.connection.heard == self.heard_before
+        return has_heard_nothing and not self.connection.is_moving
 
 
 class _Operation:
@@ -660,6 +662,8 @@ class _Operation:
         if left <= 0:
             return None
         another_at = now + cluster.hedging.delay_s
+        if any(attempt.connection.is_moving for attempt in self._in_flight.values()):
+            return another_at
         if self._in_flight:
             cluster.hedging.renew(now)
             if not cluster.hedging.spend():

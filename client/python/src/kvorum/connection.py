@@ -7,6 +7,8 @@ answers are dropped.
 import asyncio
 import contextlib
 import dataclasses
+import time
+from collections import deque
 from collections.abc import Iterable
 from typing import Any, cast
 
@@ -14,10 +16,8 @@ from kvorum import messages, wire
 from kvorum.endpoint import Endpoint, Identity, certified_node, server_name
 from kvorum.errors import AccessReason, ConnectError, OldNode, Unauthenticated, UnknownError
 from kvorum.processes import Inherited, leave_to_parent
+from kvorum.progress import SILENCE_S, Progress
 from kvorum.wire import DecodeError
-
-SILENCE_S = 0.3
-"""A connection counts as silent if it receives nothing for this long while a request waits. Also the minimum delay before hedging."""
 
 CONNECT_PATIENCE_S = 2.0
 """How long opening a connection may take, including the greeting. Other nodes can coordinate, too."""
@@ -28,7 +28,8 @@ NEXT_ADDRESS_S = 0.25
 IN_FLIGHT = 1024
 """The most requests in flight on one connection: as many as a node works on at a time."""
 
-_READ_BYTES = 256 * 1024
+_LARGE_FRAME_BYTES = 64 * 1024
+"""The size from which a frame's progress is tracked, and the most that is written at once. At 2 Mbit/s it takes less than ``SILENCE_S``."""
 
 _REVOKED_ALERT = "ALERT_CERTIFICATE_REVOKED"
 """Part of OpenSSL's name for the alert with which a node refuses a revoked certificate."""
@@ -68,6 +69,13 @@ class Connection(asyncio.Protocol, Inherited):
         self._last_id = 0
         self._is_retired = False
         self._outgoing: list[bytes] = []
+        self._unwritten: deque[memoryview] = deque()
+        """What the transport has no room for yet."""
+        self._blocked_at: float | None = None
+        """Since when the transport is full."""
+        self._large_read_at: float | None = None
+        """When the last bytes of an incomplete large frame arrived."""
+        self._progress = Progress()
         self._places = asyncio.Semaphore(IN_FLIGHT)
         self._ended: asyncio.Future[None] = loop.create_future()
 
@@ -149,6 +157,11 @@ class Connection(asyncio.Protocol, Inherited):
         """Whether requests can still be sent."""
         return self._transport is not None and not self._ended.done()
 
+    @property
+    def is_moving(self) -> bool:
+        """Whether a large request or response is making progress. A slow link may then be all that delays an answer."""
+        return self._progress.is_moving(time.monotonic())
+
     def supports(self, request: messages.Request) -> bool:
         """Whether the node has all features that a request needs."""
         return not messages.needs(request) & ~self._features
@@ -187,7 +200,7 @@ class Connection(asyncio.Protocol, Inherited):
         except TimeoutError:
             if answer is None:
                 raise NotSent from None
-            if end - sent_at >= SILENCE_S and self.heard == heard_before:
+            if end - sent_at >= SILENCE_S and self.heard == heard_before and not self.is_moving:
                 raise Silent from None
             raise
 
@@ -216,6 +229,7 @@ class Connection(asyncio.Protocol, Inherited):
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         """Called by the event loop."""
         self._transport = cast(asyncio.Transport, transport)
+        self._transport.set_write_buffer_limits(_LARGE_FRAME_BYTES)
         leave_to_parent(self)
         watching = asyncio.create_task(self._end_with_loop())
         # The loop may never be closed.
@@ -225,17 +239,34 @@ class Connection(asyncio.Protocol, Inherited):
         """Called by the event loop."""
         self.heard += 1
         self._unread += data
+        now = time.monotonic()
+        if self._large_read_at is not None:
+            self._progress.note(self._large_read_at, now)
+            self._large_read_at = None
         start = 0
         try:
             while len(self._unread) - start >= 4:
                 end = start + 4 + wire.frame_length(bytes(self._unread[start : start + 4]))
                 if len(self._unread) < end:
+                    if end - start >= _LARGE_FRAME_BYTES:
+                        self._large_read_at = now
                     break
                 self._deliver(bytes(self._unread[start + 4 : end]))
                 start = end
         except DecodeError:
             self.give_up()
         del self._unread[:start]
+
+    def pause_writing(self) -> None:
+        """Called by the event loop."""
+        self._blocked_at = time.monotonic()
+
+    def resume_writing(self) -> None:
+        """Called by the event loop. Only this shows progress: a write that fills the buffer also works while the node hangs."""
+        if self._blocked_at is not None:
+            self._progress.note(self._blocked_at, time.monotonic())
+            self._blocked_at = None
+        self._write()
 
     def connection_lost(self, error: Exception | None) -> None:
         """Called by the event loop. The error may be the node's TLS alert, which says why it refuses our certificate."""
@@ -255,8 +286,18 @@ class Connection(asyncio.Protocol, Inherited):
 
     def _flush(self) -> None:
         frames, self._outgoing = self._outgoing, []
-        if self._transport is not None and self.is_open:
-            self._transport.write(b"".join(frames))
+        if self.is_open:
+            self._unwritten.append(memoryview(b"".join(frames)))
+            self._write()
+
+    def _write(self) -> None:
+        """Writes in steps, because the transport would buffer any amount and hide its progress."""
+        transport = self._transport
+        while self._unwritten and self._blocked_at is None and transport is not None and not transport.is_closing():
+            data = self._unwritten.popleft()
+            if len(data) > _LARGE_FRAME_BYTES:
+                self._unwritten.appendleft(data[_LARGE_FRAME_BYTES:])
+            transport.write(data[:_LARGE_FRAME_BYTES])
 
     def _deliver(self, body: bytes) -> None:
         if not self._greeting.done():
@@ -283,3 +324,4 @@ class Connection(asyncio.Protocol, Inherited):
                 # Mark the exception as retrieved, since the request may just have been cancelled.
                 answer.exception()
         self._waiting.clear()
+        self._unwritten.clear()

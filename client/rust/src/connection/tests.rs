@@ -7,20 +7,26 @@ use std::time::{Duration, Instant};
 use kvorum_protocol::frame::{FrameDecoder, read_message, write_message};
 use kvorum_protocol::limits::CLIENT_FRAME_BYTES;
 use kvorum_protocol::message::{
-    Features, Greeting, Hello, Nothing, PROTOCOL_VERSION, Request, Response, Welcome,
+    Features, Greeting, Hello, Nothing, PROTOCOL_VERSION, Put, Request, RequestOptions, Response,
+    Welcome,
 };
+use kvorum_protocol::{BucketName, Key, OperationId, Replaces};
 use kvorum_ring::NodeId;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, copy_bidirectional, duplex};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;
+use tokio::time::sleep;
 
 use super::{Connection, Expected, NoAnswer, Pending, check};
 use crate::endpoint::Transport;
 use crate::error::ConnectError;
-use crate::limits::{IN_FLIGHT, SILENCE};
+use crate::limits::{IN_FLIGHT, LARGE_FRAME_BYTES, SILENCE};
 use crate::transport::Stream;
 
 const BYTES: usize = 1 << 20;
+
+/// What a slow link carries at a time.
+const STEP_BYTES: usize = 16 << 10;
 
 /// Longer than `SILENCE`.
 const PATIENCE: Duration = Duration::from_millis(400);
@@ -112,6 +118,56 @@ async fn a_connection_on_which_anything_came_since_the_request_is_not_silent() {
     let (outcome, ()) = tokio::join!(asking, speaking);
     assert_eq!(outcome, Ok(Response::Done(Nothing {})), "the late answer did no harm");
     assert_eq!(connection.ask(&ask, PATIENCE).await, Err(NoAnswer::Silent));
+}
+
+fn put_of(bytes: usize) -> Request {
+    let bucket = BucketName::from_bytes("default".into()).expect("a name");
+    let key = Key::new("k").expect("a key");
+    let options = RequestOptions::new(OperationId(1));
+    Request::Put(Put::new(bucket, key, vec![0; bytes].into(), Replaces::Latest, options))
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_request_on_a_slow_link_is_moving_until_the_node_stops_reading() {
+    let (here, there) = duplex(STEP_BYTES);
+    let (connection, mut node) = tokio::join!(open(here), Node::greet(there));
+    let put = put_of(BYTES);
+    let reading = async {
+        for _ in 0..10 {
+            sleep(PATIENCE / 2).await;
+            node.stream.read_exact(&mut [0; STEP_BYTES]).await.expect("it is open");
+        }
+    };
+    let (outcome, ()) = tokio::join!(connection.ask(&put, 5 * PATIENCE), reading);
+    assert_eq!(outcome, Err(NoAnswer::TimedOut));
+    assert!(connection.is_moving());
+    assert_eq!(connection.ask(&request(), 3 * PATIENCE).await, Err(NoAnswer::Silent));
+}
+
+#[tokio::test(start_paused = true)]
+async fn requests_that_only_fill_the_buffer_do_not_hide_a_silent_node() {
+    let (connection, _node) = pair().await;
+    let put = put_of(LARGE_FRAME_BYTES);
+    let later = async {
+        sleep(PATIENCE - SILENCE / 2).await;
+        connection.ask(&put, PATIENCE).await
+    };
+    let outcomes = tokio::join!(connection.ask(&put, PATIENCE), later);
+    assert_eq!(outcomes, (Err(NoAnswer::Silent), Err(NoAnswer::Silent)));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_large_response_is_moving_while_its_parts_arrive() {
+    let (connection, mut node) = pair().await;
+    node.say(&(BYTES as u32).to_be_bytes()).await;
+    for _ in 0..10 {
+        sleep(PATIENCE / 2).await;
+        node.say(&[0; STEP_BYTES]).await;
+    }
+    sleep(PATIENCE).await;
+    assert!(connection.is_moving());
+    sleep(2 * PATIENCE).await;
+    assert!(!connection.is_moving());
 }
 
 #[tokio::test]

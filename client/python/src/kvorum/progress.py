@@ -1,0 +1,41 @@
+"""Tells a slow link from a node that hangs, by the progress of large frames.
+
+The client sees progress only when the socket takes or returns bytes. On a slow link that happens in bursts, and the end of a request
+spends time in the socket's buffer. Both delays grow with that buffer, so the pauses seen so far say how long to wait for more.
+"""
+
+SILENCE_S = 0.3
+"""A connection counts as silent if it receives nothing for this long while a request waits. Also the minimum delay before hedging."""
+
+PAUSE_LONGEST_S = 10.0
+"""The longest pause that is put down to a slow link. A node that hangs on such a link costs this long."""
+
+_PAUSES = 4
+"""A socket takes more bytes when about a third of its buffer is free, so the whole buffer takes three pauses."""
+
+
+class Progress:
+    """The progress of the large frames on one connection, in both directions. Reads no clock.
+
+    >>> progress = Progress()
+    >>> progress.note(0.0, 1.0)
+    >>> progress.is_moving(4.9), progress.is_moving(5.0)
+    (True, False)
+    >>> for _ in range(1000): progress.note(6.0, 6.0)
+    >>> progress.is_moving(6.2), progress.is_moving(6.4)
+    (True, False)
+    """
+
+    def __init__(self) -> None:
+        self._moved_at: float | None = None
+        self._longest_pause_s = 0.0
+
+    def note(self, began: float, now: float) -> None:
+        """Records a read or write of part of a large frame, which has waited since ``began``."""
+        self._longest_pause_s = max(now - began, self._longest_pause_s * (1 - 1 / 64))
+        self._moved_at = now
+
+    def is_moving(self, now: float) -> bool:
+        """Whether a large frame may still be in transit."""
+        patience_s = min(max(self._longest_pause_s * _PAUSES, SILENCE_S), PAUSE_LONGEST_S)
+        return self._moved_at is not None and now < self._moved_at + patience_s

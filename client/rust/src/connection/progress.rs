@@ -1,0 +1,67 @@
+//! Tells a slow link from a node that hangs, by the progress of large frames.
+//!
+//! The client sees progress only when the socket takes or returns bytes. On a slow link that happens in bursts, and the end of a request
+//! spends time in the socket's buffer. Both delays grow with that buffer, so the pauses seen so far say how long to wait for more.
+
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use crate::limits;
+
+/// The progress of the large frames on one connection, in both directions. Reads no clock.
+#[derive(Debug, Default)]
+pub(super) struct Progress {
+    moved_at: Option<Instant>,
+    /// A decaying maximum of the recent pauses.
+    longest_pause: Duration,
+}
+
+impl Progress {
+    /// A socket takes more bytes when about a third of its buffer is free, so the whole buffer takes three pauses.
+    const PAUSES: u32 = 4;
+
+    /// Each step reduces the longest pause by 1/`MEMORY`.
+    const MEMORY: u32 = 64;
+
+    /// Records a read or write of part of a large frame, which has waited since `began`.
+    pub(super) fn note(&mut self, began: Instant, now: Instant) {
+        let decayed = self.longest_pause - self.longest_pause / Progress::MEMORY;
+        self.longest_pause = decayed.max(now - began);
+        self.moved_at = Some(now);
+    }
+
+    /// Whether a large frame may still be in transit.
+    pub(super) fn is_moving(&self, now: Instant) -> bool {
+        let expected = self.longest_pause * Progress::PAUSES;
+        let patience = expected.clamp(limits::SILENCE, limits::PROGRESS_PAUSE_LONGEST);
+        self.moved_at.is_some_and(|moved_at| now < moved_at + patience)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use tokio::time::Instant;
+
+    use super::Progress;
+
+    #[test]
+    fn the_wait_for_more_progress_follows_the_pauses_so_far() {
+        let start = Instant::now();
+        let at = |ms| start + Duration::from_millis(ms);
+        let mut progress = Progress::default();
+        assert!(!progress.is_moving(at(0)));
+        progress.note(at(0), at(1));
+        assert!(progress.is_moving(at(300)) && !progress.is_moving(at(301)));
+        progress.note(at(1), at(1_001));
+        assert!(progress.is_moving(at(5_000)) && !progress.is_moving(at(5_001)));
+        progress.note(at(1_001), at(60_000));
+        assert!(!progress.is_moving(at(70_000)), "the wait has an upper bound");
+        for _ in 0..1_000 {
+            progress.note(at(80_000), at(80_000));
+        }
+        assert!(!progress.is_moving(at(80_300)), "a fast link is recognised again");
+    }
+}
