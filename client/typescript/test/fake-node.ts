@@ -49,6 +49,10 @@ export class FakeNode implements AsyncDisposable {
     return `127.0.0.1:${(this.#server.address() as AddressInfo).port}`;
   }
 
+  get connections(): number {
+    return this.#sockets.size;
+  }
+
   get tags(): number[] {
     return this.received.map(({ tag }) => tag);
   }

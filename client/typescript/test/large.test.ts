@@ -42,6 +42,15 @@ function answerFirst(tag: number, response: unknown[]): (request: Received) => b
   };
 }
 
+test("pieces do not share a connection with small requests", async () => {
+  await using node = await FakeNode.start(uploads([], () => false));
+  await using client = await connect(node.endpoint);
+  await client.bucket().put("k", "v");
+  assert.equal(node.connections, 1);
+  await client.bucket().upload("k", new Blob([VALUE]));
+  assert.equal(node.connections, 2);
+});
+
 test("a part of a stream is sent again after any of its steps has failed", async () => {
   const faults = [
     answerFirst(TAGS.piece, [TAGS.piece, Buffer.alloc(16)]),

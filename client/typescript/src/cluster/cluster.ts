@@ -12,7 +12,7 @@ import { Alarms } from "./alarms.ts";
 import { Hedging } from "./hedging.ts";
 import { Membership } from "./membership.ts";
 import { type Call, Operation } from "./operation.ts";
-import { Pool } from "./pool.ts";
+import { Pool, type Purpose } from "./pool.ts";
 import { type Body, bodyOf, type ResponseKind } from "./requests.ts";
 import type { Topology } from "./topology.ts";
 
@@ -87,16 +87,16 @@ export class Cluster {
 
   /** Asks one node, without retries. */
   async askNode<Kind extends ResponseKind>(node: string, request: Request, kind: Kind): Promise<Body<Kind>> {
-    const connection = await this.membership.reach(node, true);
+    const connection = await this.membership.reach(node, "requests", true);
     if (connection instanceof ConnectionError) throw connection.refusal?.code === "Unauthenticated" ? connection.refusal : connection;
     return bodyOf(await connection.ask(request, this.timeoutMs), kind);
   }
 
   /** The connection to the first of these nodes that can be reached. Any error but a ConnectionError is permanent. */
-  async firstReachable(nodes: string[], isWanted: () => boolean): Promise<Connection | KvorumError> {
+  async firstReachable(nodes: string[], purpose: Purpose, isWanted: () => boolean): Promise<Connection | KvorumError> {
     const failures: ConnectionError[] = [];
     for (const node of nodes) {
-      const reached = await this.membership.reach(node);
+      const reached = await this.membership.reach(node, purpose);
       if (!(reached instanceof ConnectionError) || !isWanted()) return reached;
       this.membership.doubt();
       failures.push(reached);

@@ -13,7 +13,7 @@ import { CONNECT_MS, dial, unreachable } from "../transport/dial.ts";
 import { CATALOG } from "../transport/features.ts";
 import { orError, within } from "../waiting.ts";
 import type { Request } from "../wire/messages.ts";
-import type { Pool } from "./pool.ts";
+import type { Pool, Purpose } from "./pool.ts";
 import { bodyOf } from "./requests.ts";
 import { Topology } from "./topology.ts";
 
@@ -113,9 +113,9 @@ export class Membership {
   }
 
   /** Connects to a member, and checks that it has not forgotten other owners with its disk. */
-  async reach(node: string, insists = false): Promise<Connection | ConnectionError> {
-    const connection = await this.#open(node, insists);
-    if (connection instanceof ConnectionError || this.ready(node)) return connection;
+  async reach(node: string, purpose: Purpose, insists = false): Promise<Connection | ConnectionError> {
+    const connection = await this.#open(node, purpose, insists);
+    if (connection instanceof ConnectionError || this.ready(node, purpose)) return connection;
     const known = this.topology;
     if (connection.members.length > 0 && !known.owners.every((owner) => connection.members.includes(owner))) {
       const told = await this.#fetch(connection, CONNECT_MS);
@@ -128,14 +128,14 @@ export class Membership {
   }
 
   /** The connection that {@link reach} would return, if that needs no wait. */
-  ready(node: string): Connection | undefined {
-    const connection = this.#pool.ready(node);
+  ready(node: string, purpose: Purpose): Connection | undefined {
+    const connection = this.#pool.ready(node, purpose);
     return connection && (connection.knowsOwners || this.topology.hasFirstLayout) ? connection : undefined;
   }
 
-  async #open(node: string, insists = false): Promise<Connection | ConnectionError> {
+  async #open(node: string, purpose: Purpose = "requests", insists = false): Promise<Connection | ConnectionError> {
     const member = this.#current?.nodes.get(node) ?? this.#newest?.nodes.get(node);
-    return member ? await this.#pool.reach(member, insists) : new ConnectionError(`${node}: the node is no longer a member`);
+    return member ? await this.#pool.reach(member, purpose, insists) : new ConnectionError(`${node}: the node is no longer a member`);
   }
 
   #schedule(): void {
@@ -157,7 +157,7 @@ export class Membership {
       return new ConnectionError(`${addressOf(seed)}: the node belongs to the cluster ${opened.cluster}, not ${redacted(this.#cluster)}`);
     }
     this.#usesTls ||= !opened.isPlain;
-    const connection = this.#pool.adopt(opened);
+    const connection = this.#pool.adopt(opened, "requests");
     const told = await this.#fetch(connection, CONNECT_MS);
     if (told instanceof KvorumError) {
       return new ConnectionError(`${addressOf(seed)}: ${told.message}`, told instanceof RequestError ? told : undefined);

@@ -18,6 +18,7 @@ import { retimed } from "../wire/operation-id.ts";
 import type { Sleeper } from "./alarms.ts";
 import { Attempt } from "./attempt.ts";
 import type { Cluster } from "./cluster.ts";
+import type { Purpose } from "./pool.ts";
 import { type Body, bodyOf, isBulk, isTransferStep, isWrite, type ResponseKind, targetOf, unexpected } from "./requests.ts";
 import { type Advice, backoffMs, batchFailure, lacksHolders, needsOtherRule, Retries, settlesRetry } from "./retries.ts";
 
@@ -216,12 +217,16 @@ export class Operation<Kind extends ResponseKind> implements Sleeper {
     this.#cluster.alarms.set(this, wakeAt);
   }
 
+  get #purpose(): Purpose {
+    return isBulk(this.#request) ? "bulk" : "requests";
+  }
+
   #tryNext(now: number): void {
     const { membership } = this.#cluster;
     this.#nextAt = Infinity;
     membership.refreshIfDoubted();
     const owner = this.#rounds === 0 ? membership.topology.firstOwner(this.#request) : undefined;
-    const connection = owner === undefined ? undefined : membership.ready(owner);
+    const connection = owner === undefined ? undefined : membership.ready(owner, this.#purpose);
     if (connection) return this.#send(connection, now);
     void this.#findNode();
     this.#wait();
@@ -233,7 +238,7 @@ export class Operation<Kind extends ResponseKind> implements Sleeper {
     if (this.#needsRefresh || (this.#bucket !== undefined && !this.#knowsBucket)) await membership.refresh();
     const order = this.#retries.rank(membership.topology.order(this.#request, membership.nextSpread()), this.node);
     const idle = order.filter((node) => !this.#inFlight.some(({ connection }) => connection.node === node));
-    const found = await this.#cluster.firstReachable(idle, () => this.#search === search);
+    const found = await this.#cluster.firstReachable(idle, this.#purpose, () => this.#search === search);
     if (this.#search !== search) return;
     this.#search = undefined;
     if (!(found instanceof KvorumError) && found.isOpen) return this.#send(found, performance.now());

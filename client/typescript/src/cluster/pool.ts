@@ -1,4 +1,5 @@
 // One connection for each node, opened when it is first needed. A node that cannot be reached is skipped for a moment.
+// The pieces of large values get a second connection, so that small requests, such as a lease's renewals, do not wait behind them.
 
 import { performance } from "node:perf_hooks";
 import { parseEndpoint } from "../config/endpoint.ts";
@@ -14,6 +15,9 @@ const REST_MS = 500;
 /** How long a request waits to reconnect to such a node. A slower connection completes in the background. */
 const SECOND_LOOK_MS = 50;
 
+/** What a connection carries. */
+export type Purpose = "requests" | "bulk";
+
 interface Link {
   connection: Connection | undefined;
   opening: Promise<Connection | ConnectionError> | undefined;
@@ -23,7 +27,7 @@ interface Link {
 }
 
 export class Pool {
-  readonly #links = new Map<string, Link>();
+  readonly #links = { requests: new Map<string, Link>(), bulk: new Map<string, Link>() };
   readonly #retired = new Set<Connection>();
   readonly #closing = new AbortController();
   readonly #credentials: Credentials;
@@ -40,46 +44,50 @@ export class Pool {
   }
 
   /** Takes over a connection to an endpoint. Returns the node's connection, which may be an older one with requests in flight. */
-  adopt(connection: Connection): Connection {
-    const existing = this.ready(connection.node);
+  adopt(connection: Connection, purpose: Purpose): Connection {
+    const existing = this.ready(connection.node, purpose);
     if (existing || this.closed.aborted) connection.close();
     this.#model = { cluster: connection.cluster, isPlain: connection.isPlain };
-    const link = this.#link(connection.node);
+    const link = this.#link(connection.node, purpose);
     link.connection = existing ?? connection;
     link.failure = undefined;
     return link.connection;
   }
 
   /** The open connection to a node, if there is one. */
-  ready(node: string): Connection | undefined {
-    const connection = this.#links.get(node)?.connection;
+  ready(node: string, purpose: Purpose): Connection | undefined {
+    const connection = this.#links[purpose].get(node)?.connection;
     return connection?.isOpen ? connection : undefined;
   }
 
   /** Connects to a member. Unless the caller insists, this waits only briefly, because other nodes can coordinate too. */
-  async reach(member: Node, insists = false): Promise<Connection | ConnectionError> {
-    const link = this.#link(member.id);
+  async reach(member: Node, purpose: Purpose, insists: boolean): Promise<Connection | ConnectionError> {
+    const link = this.#link(member.id, purpose);
     if (link.connection?.isOpen) return link.connection;
     const failure = insists ? undefined : link.failure;
     if (failure && (link.opening || performance.now() < link.restsUntil)) return failure;
-    link.opening ??= this.#open(link, member).finally(() => (link.opening = undefined));
+    link.opening ??= this.#open(link, member, purpose).finally(() => (link.opening = undefined));
     const opened = await (insists ? link.opening : within(failure ? SECOND_LOOK_MS : SILENCE_MS, link.opening));
     return opened ?? (link.failure = failure ?? new ConnectionError(`${member.clientAddress}: connecting is taking too long`));
   }
 
   /** Closes a silent connection, which releases all requests that wait for it. */
   abandon(silent: Connection): void {
-    const link = this.#links.get(silent.node);
-    if (link?.connection === silent) this.#rest(link, new ConnectionError(`${silent.node}: the node has stopped responding`));
+    for (const links of Object.values(this.#links)) {
+      const link = links.get(silent.node);
+      if (link?.connection === silent) this.#rest(link, new ConnectionError(`${silent.node}: the node has stopped responding`));
+    }
     silent.close();
   }
 
   /** Closes the connections to former members, once their requests are answered. */
   keepOnly(isMember: (node: string) => boolean): void {
-    for (const [node, { connection, opening }] of this.#links) {
-      if (isMember(node) || opening) continue;
-      this.#links.delete(node);
-      if (connection) this.#retired.add(connection);
+    for (const links of Object.values(this.#links)) {
+      for (const [node, { connection, opening }] of links) {
+        if (isMember(node) || opening) continue;
+        links.delete(node);
+        if (connection) this.#retired.add(connection);
+      }
     }
     for (const connection of this.#retired) {
       connection.retire();
@@ -89,21 +97,23 @@ export class Pool {
 
   close(): void {
     this.#closing.abort();
-    for (const { connection } of this.#links.values()) connection?.close();
+    for (const links of Object.values(this.#links)) {
+      for (const { connection } of links.values()) connection?.close();
+    }
     for (const connection of this.#retired) connection.close();
   }
 
-  async #open(link: Link, { id, clientAddress }: Node): Promise<Connection | ConnectionError> {
+  async #open(link: Link, { id, clientAddress }: Node, purpose: Purpose): Promise<Connection | ConnectionError> {
     try {
       const transport = this.#model.isPlain ? "plain" : "tls";
       const connection = await dial({ ...parseEndpoint(clientAddress), node: id, transport }, this.#credentials, this.closed);
-      if (connection.cluster === this.#model.cluster) return this.adopt(connection);
+      if (connection.cluster === this.#model.cluster) return this.adopt(connection, purpose);
       connection.close();
       throw new ConnectionError(`${clientAddress}: the node belongs to the cluster ${connection.cluster}`);
     } catch (error) {
       const failure = error instanceof ConnectionError ? error : new ConnectionError((error as Error).message);
       // An endpoint may have led to the same node meanwhile.
-      return this.ready(id) ?? this.#rest(link, failure);
+      return this.ready(id, purpose) ?? this.#rest(link, failure);
     }
   }
 
@@ -114,7 +124,12 @@ export class Pool {
     return failure;
   }
 
-  #link(node: string): Link {
-    return this.#links.getOrInsertComputed(node, () => ({ connection: undefined, opening: undefined, failure: undefined, restsUntil: 0 }));
+  #link(node: string, purpose: Purpose): Link {
+    return this.#links[purpose].getOrInsertComputed(node, () => ({
+      connection: undefined,
+      opening: undefined,
+      failure: undefined,
+      restsUntil: 0,
+    }));
   }
 }
