@@ -167,6 +167,31 @@ def asked_for(store: Store, kind: type[Any]) -> list[Any]:
     return [request for request in store.asked if isinstance(request, kind)]
 
 
+def test_closing_the_client_ends_an_upload_and_aborts_it() -> None:
+    store = Store()
+
+    async def main() -> None:
+        async def answer(request: Any) -> Any:
+            if isinstance(request, messages.PutPiece):
+                has_begun.set()
+                await is_closed.wait()
+            return await store.answer(request)
+
+        has_begun, is_closed, node = asyncio.Event(), asyncio.Event(), Node(answer)
+        node.features = messages.LARGE_VALUES
+        async with node.running(), await aio.connect(node.endpoint) as client:
+            putting = asyncio.create_task(client.bucket().put_from(b"k", content(PART)))
+            await has_begun.wait()
+            await client.close()
+            is_closed.set()
+            with pytest.raises(errors.ConnectError) as raised:
+                await putting
+            assert raised.value.not_applied
+
+    asyncio.run(asyncio.wait_for(main(), 60))
+    assert (store.versions, store.open) == ({}, {})
+
+
 class Pipe(io.RawIOBase):
     """An unseekable stream with short reads."""
 

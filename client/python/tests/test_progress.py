@@ -51,12 +51,12 @@ def test_a_request_is_moving_while_the_link_carries_it(monkeypatch: pytest.Monke
         for frame in frames:
             link.connection._send(frame)
             await asyncio.sleep(0)
-        assert not link.connection.is_moving, "filling the buffer proves nothing"
+        assert not link.connection.is_moving(), "filling the buffer proves nothing"
         assert b"".join(link.carry() for _ in range(4)) == b"".join(frames)
         link.now += 2
-        assert link.connection.is_moving
+        assert link.connection.is_moving()
         link.now += 2
-        assert not link.connection.is_moving
+        assert not link.connection.is_moving()
 
     asyncio.run(main())
 
@@ -69,11 +69,29 @@ def test_only_a_large_response_is_moving(monkeypatch: pytest.MonkeyPatch, length
         link.now += 1
         link.connection.data_received(bytes(100))
         link.now += 3
-        assert link.connection.is_moving == is_moving
+        assert link.connection.is_moving() == is_moving
         link.now += 1
-        assert not link.connection.is_moving
+        assert not link.connection.is_moving()
 
     asyncio.run(main())
+
+
+def test_small_requests_do_not_share_a_connection_with_pieces() -> None:
+    async def answer(request: Any) -> Any:
+        return messages.RangeDone(b"bytes") if isinstance(request, messages.GetRange) else PUT
+
+    async def main() -> None:
+        part = messages.Part(1, 0, messages.Coding(1, 1, 16), 5, bytes(16))
+        request = messages.GetRange("default", b"k", 1, part, 0, 5, messages.Options(messages.draw_operation()))
+        node = Node(answer)
+        node.features = messages.FEATURES
+        async with node.running(), await aio.connect(node.endpoint) as client:
+            await client._core.call(request, messages.RangeDone)
+            assert node.last_on == 2
+            await client.bucket().put(b"k", b"v")
+            assert node.last_on == 1
+
+    asyncio.run(asyncio.wait_for(main(), 20))
 
 
 @pytest.mark.parametrize("is_moving", [True, False])
@@ -86,12 +104,12 @@ def test_a_moving_attempt_is_not_hedged(monkeypatch: pytest.MonkeyPatch, is_movi
                 await may_answer.wait()
             return PUT
 
-        def judge(_connection: Connection) -> bool:
+        def judge(_connection: Connection, _tolerated_s: float = 0) -> bool:
             if is_moving:
                 may_answer.set()
             return is_moving
 
-        monkeypatch.setattr(Connection, "is_moving", property(judge))
+        monkeypatch.setattr(Connection, "is_moving", judge)
         first, second = Node(answer), Node(answer, node=bytes(15) + b"\x02")
         first.members = second.members = [first, second]
         async with first.running(), second.running(), await aio.connect(first.endpoint) as client:

@@ -1,7 +1,7 @@
 //! Runs one operation with retries, backoff and hedging.
 //!
 //! The caller's deadline covers connecting, waiting, backoff and retries. Each attempt gets half of the remaining time, so that another
-//! node can be tried if one hangs. The last attempt gets all of it.
+//! node can be tried if one hangs. The last attempt gets all of it, and so does one whose bytes are still moving.
 //!
 //! An unusually slow attempt is hedged: the operation is also sent to another node with the same id, and the first success wins ("The Tail
 //! at Scale", Dean and Barroso 2013). There is no hedge while a large frame is making progress, because it would share the slow link.
@@ -305,8 +305,9 @@ impl Shared {
             return None;
         }
         let nodes = self.nodes(state.call.purpose);
-        let hedge_at = now + nodes.hedging().delay();
-        if in_flight.is_moving() {
+        let delay = nodes.hedging().delay();
+        let hedge_at = now + delay;
+        if in_flight.is_moving(delay) {
             return Some(hedge_at);
         }
         if !in_flight.is_empty() {
@@ -327,7 +328,7 @@ impl Shared {
         let window = window(left, is_last);
         let request = state.request(window);
         state.attempts.begin(connection.node());
-        in_flight.send(connection, request, window + limits::ANSWER_GRACE);
+        in_flight.send(connection, request, window, left);
         (!is_last && state.can_be_hedged).then_some(hedge_at)
     }
 }
@@ -889,6 +890,7 @@ fn class_of(kind: &ErrorKind) -> ErrorClass {
 pub(crate) struct Hedging {
     /// A decaying maximum of recent response times.
     slowest: Duration,
+    longest_delay: Duration,
     /// Hedges that may be sent, in hundredths.
     budget: u32,
     /// When an empty budget last got a hedge.
@@ -902,13 +904,17 @@ impl Hedging {
     /// Each response reduces the slowest time by 1/`MEMORY`.
     const MEMORY: u32 = 64;
 
-    pub(crate) fn new() -> Hedging {
-        Hedging { slowest: Duration::ZERO, budget: limits::HEDGES_SAVED * 100, renewed_at: None }
+    pub(crate) fn new(purpose: Purpose) -> Hedging {
+        let (slowest, longest_delay) = match purpose {
+            Purpose::Requests => (Duration::ZERO, limits::PATIENCE_LONGEST),
+            Purpose::Bulk => (limits::BULK_TIME_ASSUMED, limits::SLOW_LINK_PATIENCE),
+        };
+        Hedging { slowest, longest_delay, budget: limits::HEDGES_SAVED * 100, renewed_at: None }
     }
 
     /// How long an attempt may take before another node is asked as well.
     fn delay(&self) -> Duration {
-        (self.slowest * Hedging::TIMES).clamp(limits::SILENCE, limits::PATIENCE_LONGEST)
+        (self.slowest * Hedging::TIMES).clamp(limits::SILENCE, self.longest_delay)
     }
 
     /// Records the latency of a successful attempt.
@@ -962,15 +968,23 @@ impl InFlight {
         self.0.is_empty()
     }
 
-    fn is_moving(&self) -> bool {
-        self.0.iter().any(|attempt| attempt.connection.is_moving())
+    fn is_moving(&self, tolerated: Duration) -> bool {
+        self.0.iter().any(|attempt| attempt.connection.is_moving(tolerated))
     }
 
-    /// Starts an attempt with a timeout of `patience`.
-    fn send(&mut self, connection: Arc<Connection>, request: Request, patience: Duration) {
+    /// Starts an attempt that may take `window`, or all the time that is `left` if a slow link needs it.
+    fn send(
+        &mut self,
+        connection: Arc<Connection>,
+        request: Request,
+        window: Duration,
+        left: Duration,
+    ) {
+        let (patience, longest) = (window + limits::ANSWER_GRACE, left + limits::ANSWER_GRACE);
         let (begun, reads_before) = (Instant::now(), connection.reads());
         let (asked, is_retry) = (Arc::clone(&connection), request.retried().is_some());
-        let answer = Box::pin(async move { asked.ask(&request, patience).await });
+        let answer =
+            Box::pin(async move { asked.ask_while_moving(&request, patience, longest).await });
         self.0.push(Attempt { connection, begun, reads_before, is_retry, answer });
     }
 
@@ -998,7 +1012,7 @@ impl InFlight {
         let is_silent = |attempt: &&Attempt| {
             attempt.begun.elapsed() >= limits::SILENCE
                 && attempt.connection.reads() == attempt.reads_before
-                && !attempt.connection.is_moving()
+                && !attempt.connection.is_moving(limits::SILENCE)
         };
         self.0.iter().filter(is_silent).map(|attempt| &attempt.connection)
     }
@@ -1012,7 +1026,7 @@ mod tests {
     use kvorum_protocol::message::{ErrorClass, RequestError};
     use kvorum_ring::NodeId;
 
-    use super::{Attempts, Hedging, Next, Outcome, backoff, class_of, window};
+    use super::{Attempts, Hedging, Next, Outcome, Purpose, backoff, class_of, window};
     use crate::connection::NoAnswer;
     use crate::error::ErrorKind;
     use crate::limits::{
@@ -1240,7 +1254,7 @@ mod tests {
 
     #[test]
     fn the_delay_grows_with_the_slowest_answers_and_forgets_them() {
-        let mut hedging = Hedging::new();
+        let mut hedging = Hedging::new(Purpose::Requests);
         assert_eq!(hedging.delay(), SILENCE);
         hedging.note(Duration::from_secs(1));
         assert_eq!(hedging.delay(), PATIENCE_LONGEST);
@@ -1251,8 +1265,18 @@ mod tests {
     }
 
     #[test]
+    fn bulk_data_is_hedged_late_until_the_link_has_proved_fast() {
+        let mut hedging = Hedging::new(Purpose::Bulk);
+        assert!(hedging.delay() > Duration::from_secs(4));
+        (0..200).for_each(|_| hedging.note(Duration::from_millis(10)));
+        assert_eq!(hedging.delay(), crate::limits::SILENCE);
+        hedging.note(Duration::from_secs(20));
+        assert_eq!(hedging.delay(), crate::limits::SLOW_LINK_PATIENCE);
+    }
+
+    #[test]
     fn an_empty_budget_allows_one_hedge_a_second() {
-        let mut hedging = Hedging::new();
+        let mut hedging = Hedging::new(Purpose::Requests);
         while hedging.spend() {}
         let began = tokio::time::Instant::now();
         let mut hedges = 0;
@@ -1265,7 +1289,7 @@ mod tests {
 
     #[test]
     fn only_a_small_part_of_all_operations_is_hedged() {
-        let mut hedging = Hedging::new();
+        let mut hedging = Hedging::new(Purpose::Requests);
         let mut hedges = 0;
         for _ in 0..10_000 {
             hedging.note(Duration::from_secs(1));

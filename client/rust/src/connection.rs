@@ -141,9 +141,10 @@ impl Connection {
         self.pending.reads()
     }
 
-    /// Whether a large request or response is making progress. A slow link may then be all that delays an answer.
-    pub(crate) fn is_moving(&self) -> bool {
-        self.pending.progress().is_moving(Instant::now())
+    /// Whether a large request or response is making progress. A slow link may then be all that delays an answer. A pause shorter
+    /// than `tolerated` never counts against that.
+    pub(crate) fn is_moving(&self, tolerated: Duration) -> bool {
+        self.pending.progress().is_moving(Instant::now(), tolerated)
     }
 
     /// Fails all pending requests as lost.
@@ -167,6 +168,16 @@ impl Connection {
         request: &Request,
         patience: Duration,
     ) -> Result<Response, NoAnswer> {
+        self.ask_while_moving(request, patience, patience).await
+    }
+
+    /// Like [`Connection::ask`], but waits up to `longest` while a large frame is making progress. Another attempt would start over.
+    pub(crate) async fn ask_while_moving(
+        &self,
+        request: &Request,
+        patience: Duration,
+        longest: Duration,
+    ) -> Result<Response, NoAnswer> {
         if !self.knows(request.needs()) {
             let error = RequestError::OldNode { node: self.node.to_string() };
             return Ok(Response::Error { error });
@@ -187,7 +198,12 @@ impl Connection {
             Ok(Err(_)) | Err(_) => return Err(NoAnswer::NotSent),
         }
         let left = patience.saturating_sub(begun.elapsed());
-        match timeout(left, slot.answer()).await {
+        let mut answered = timeout(left, slot.answer()).await;
+        while answered.is_err() && begun.elapsed() < longest && self.is_moving(limits::SILENCE) {
+            let extension = limits::SILENCE.min(longest.saturating_sub(begun.elapsed()));
+            answered = timeout(extension, slot.answer()).await;
+        }
+        match answered {
             Ok(Some(response)) => Ok(response),
             Ok(None) => Err(NoAnswer::Lost),
             Err(_) if left < limits::SILENCE || !slot.received_nothing() => Err(NoAnswer::TimedOut),
@@ -195,7 +211,9 @@ impl Connection {
             Err(_) => match timeout(limits::LAST_LOOK, slot.answer()).await {
                 Ok(Some(response)) => Ok(response),
                 Ok(None) => Err(NoAnswer::Lost),
-                Err(_) if slot.received_nothing() && !self.is_moving() => Err(NoAnswer::Silent),
+                Err(_) if slot.received_nothing() && !self.is_moving(limits::SILENCE) => {
+                    Err(NoAnswer::Silent)
+                }
                 Err(_) => Err(NoAnswer::TimedOut),
             },
         }

@@ -52,8 +52,13 @@ pub const SILENCE: Duration = Duration::from_millis(300);
 /// The size from which a frame's progress is tracked. At 2 Mbit/s, a smaller one arrives before it could be hedged.
 pub(crate) const LARGE_FRAME_BYTES: usize = 64 * 1024;
 
-/// The longest pause in a large frame's progress that is put down to a slow link. A node that hangs on such a link costs this long.
-pub(crate) const PROGRESS_PAUSE_LONGEST: Duration = Duration::from_secs(10);
+/// The longest pause that is put down to a slow link, and the longest delay before bulk data is hedged. A node that hangs on such a link
+/// costs this long.
+pub(crate) const SLOW_LINK_PATIENCE: Duration = Duration::from_secs(10);
+
+/// The response time that is assumed for bulk data until faster responses have come. On a slow link the pieces of a transfer compete, so
+/// one connection may get nothing for seconds.
+pub(crate) const BULK_TIME_ASSUMED: Duration = Duration::from_millis(1_500);
 
 /// How long [`Bucket::update_with`](crate::Bucket::update_with) keeps trying while other writes intervene.
 pub const UPDATE_PATIENCE: Duration = Duration::from_secs(30);
@@ -67,7 +72,7 @@ pub const UPDATE_PAUSE_LONGEST: Duration = Duration::from_millis(200);
 /// An extra wait before declaring a connection silent. A process starved of CPU may not have read a response that has arrived.
 pub const LAST_LOOK: Duration = Duration::from_millis(10);
 
-/// The longest delay before hedging. Node failures slow down other responses too, which must not delay failover further.
+/// The longest delay before hedging a small request. Node failures slow down other responses too, which must not delay failover further.
 pub const PATIENCE_LONGEST: Duration = Duration::from_secs(1);
 
 /// Hedges per hundred operations. Without a bound an overloaded cluster would get every request twice.

@@ -64,8 +64,8 @@ pub(crate) struct Nodes {
 
 impl Nodes {
     pub(crate) fn new(dialler: Dialler, cluster: Option<Arc<str>>, in_flight: usize) -> Nodes {
+        let hedging = Mutex::new(Hedging::new(dialler.purpose));
         let (dialler, cluster) = (Arc::new(dialler), Mutex::new(cluster));
-        let hedging = Mutex::new(Hedging::new());
         Nodes { dialler, cluster, links: Mutex::default(), in_flight, hedging }
     }
 

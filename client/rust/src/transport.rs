@@ -45,7 +45,7 @@ pub(crate) enum Purpose {
 /// The credentials, sockets and resolver used to open streams.
 #[derive(Debug, Default)]
 pub(crate) struct Dialler {
-    purpose: Purpose,
+    pub(crate) purpose: Purpose,
     identity: Option<Identity>,
     token: Option<AccessToken>,
     quic: QuicSockets,

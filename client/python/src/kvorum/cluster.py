@@ -4,6 +4,8 @@ The caller's deadline covers connecting, waiting, backoff and retries. Each atte
 node can be tried if one hangs. An unusually slow attempt is hedged: the operation is also sent to another node with the same id, and
 the first success wins. There is no hedge while a large frame is making progress, because it would share the slow link.
 
+The pieces of large values have their own connections, so that small requests, such as a lease's renewals, do not wait behind them.
+
 The configured endpoints are needed only to connect. The client then tracks the membership, even when idle, so it survives the
 replacement of every node. A removed node may report a stale member list, so the members of the newest layout seen are asked first.
 """
@@ -47,7 +49,7 @@ from kvorum.errors import (
     Unavailable,
     Uncovered,
 )
-from kvorum.progress import SILENCE_S
+from kvorum.progress import SILENCE_S, SLOW_LINK_PATIENCE_S
 from kvorum.routing import Topology
 from kvorum.session import Session
 
@@ -72,7 +74,10 @@ ANSWER_GRACE_S = 0.25
 """How much longer than the deadline sent with a request the client waits: an answer "outcome unknown" says more than a timeout."""
 
 HEDGE_DELAY_LONGEST_S = 1.0
-"""The longest delay before a request is hedged. When nodes fail, the other answers are slow, too."""
+"""The longest delay before a small request is hedged. When nodes fail, the other answers are slow, too."""
+
+BULK_TIME_ASSUMED_S = 1.5
+"""The response time that is assumed for bulk data at first. Pieces compete for a slow link, so one connection may get nothing for seconds."""
 
 HEDGE_PERCENT = 5
 """Hedges per hundred operations."""
@@ -142,7 +147,8 @@ class _LoopState:
     """The state that belongs to one event loop."""
 
     def __init__(self) -> None:
-        self.links: dict[bytes, _Link] = {}
+        self.links: dict[tuple[bytes, bool], _Link] = {}
+        """By node, and by whether they carry bulk data."""
         self.asking = asyncio.Lock()
         """Held while the topology is fetched."""
         self.learning: asyncio.Task[None] | None = None
@@ -176,6 +182,7 @@ class Cluster:
     def _begin(self) -> None:
         self._fetched_at = 0.0
         self.hedging = Hedging()
+        self.bulk_hedging = Hedging(BULK_TIME_ASSUMED_S, SLOW_LINK_PATIENCE_S)
         self._spread = random.randrange(1024)
         self._doubted = False
         self._loop_states: dict[asyncio.AbstractEventLoop, _LoopState] = {}
@@ -228,9 +235,9 @@ class Cluster:
         if home.topology is self._topology:
             return
         home.topology = self._topology
-        for node, link in list(home.links.items()):
+        for (node, is_bulk), link in list(home.links.items()):
             if self._member(node) is None and link.opening is None:
-                del home.links[node]
+                del home.links[node, is_bulk]
                 if link.connection is not None:
                     link.connection.retire()
 
@@ -436,7 +443,7 @@ class Cluster:
         """Makes the next request refresh the topology. Called when a node is unreachable or cannot reach its peers."""
         self._doubted = True
 
-    async def first_reachable(self, order: list[bytes], end: float) -> Connection:
+    async def first_reachable(self, order: list[bytes], end: float, is_bulk: bool) -> Connection:
         """The connection to the first of these nodes that can be reached.
 
         :raises ConnectError: says why none can.
@@ -445,7 +452,7 @@ class Cluster:
         for node in order:
             try:
                 async with asyncio.timeout(max(end - _now(), 0)):
-                    connection = await self._reach(node, insists=False)
+                    connection = await self._reach(node, insists=False, is_bulk=is_bulk)
                     await self._check_knows_members(connection)
                     return connection
             except ConnectError as error:
@@ -472,12 +479,12 @@ class Cluster:
                 raise ConnectError(f"{node.name}: it may have forgotten other members")
         connection.knows_owners = True
 
-    async def _reach(self, node: bytes, insists: bool) -> Connection:
+    async def _reach(self, node: bytes, insists: bool, is_bulk: bool = False) -> Connection:
         """The connection to a node. Unless ``insists`` is set, waits only briefly and lets it open in the background."""
         known = self._member(node)
         if known is None:
             raise ConnectError(f"{node.hex()}: no such node")
-        link = self._link(node)
+        link = self._link(node, is_bulk)
         if link.connection is not None and link.connection.is_open:
             return link.connection
         failure = None if insists else link.failure
@@ -519,16 +526,17 @@ class Cluster:
 
     def abandon(self, silent: Connection) -> None:
         """Closes a silent connection, fails its pending requests and starts the node's backoff. A newer connection is left alone."""
-        link = self._link(silent.node)
-        if link.connection is not silent:
+        links = (self._link(silent.node, is_bulk) for is_bulk in (False, True))
+        link = next((link for link in links if link.connection is silent), None)
+        if link is None:
             return
         link.connection, link.backoff_until = None, _now() + UNREACHABLE_REST_S
         link.failure = ConnectError(f"{silent.node.hex()}: the node recently stopped responding")
         silent.give_up()
         self._doubted = True
 
-    def _link(self, node: bytes) -> _Link:
-        return self.home.links.setdefault(node, _Link())
+    def _link(self, node: bytes, is_bulk: bool = False) -> _Link:
+        return self.home.links.setdefault((node, is_bulk), _Link())
 
     def next_spread(self) -> int:
         """Advances the round-robin counter for requests that any node can serve."""
@@ -549,7 +557,7 @@ class _Attempt:
     def is_silent(self) -> bool:
         """Whether no byte has come over its connection since it began, ``SILENCE_S`` ago or longer, and none is leaving."""
         has_heard_nothing = _now() - self.at >= SILENCE_S and self.connection.heard == self.heard_before
-        return has_heard_nothing and not self.connection.is_moving
+        return has_heard_nothing and not self.connection.is_moving()
 
 
 class _Operation:
@@ -564,7 +572,9 @@ class _Operation:
         self._session = session
         self._time_s = time_s
         self._begun = _now()
-        self._end = self._begun + time_s + (ON_THE_WAY_S if isinstance(request, _BULK) else 0)
+        self._is_bulk = isinstance(request, _BULK)
+        self._hedging = cluster.bulk_hedging if self._is_bulk else cluster.hedging
+        self._end = self._begun + time_s + (ON_THE_WAY_S if self._is_bulk else 0)
         self._has_operation_id = options is not None
         self._is_retry = bool(options and options.retry)
         self._attempts = Attempts(operation, isinstance(request, _WRITES), self._is_retry)
@@ -595,7 +605,7 @@ class _Operation:
                 if batch_failure is not None and isinstance(answer, kind):
                     failed_batch, answer = answer, batch_failure
                 if isinstance(answer, kind):
-                    self._cluster.hedging.note(_now() - attempt.at)
+                    self._hedging.note(_now() - attempt.at)
                     for other in self._in_flight.values():
                         if other.is_silent:
                             self._cluster.abandon(other.connection)
@@ -651,7 +661,7 @@ class _Operation:
         order = [node for node in order if node not in attempts.in_flight and node not in self._avoided]
         order += [node for node in self._avoided if node not in attempts.in_flight]
         try:
-            connection = await cluster.first_reachable(order, self._end)
+            connection = await cluster.first_reachable(order, self._end, self._is_bulk)
         except ConnectError as error:
             if self._in_flight:
                 return None
@@ -661,12 +671,12 @@ class _Operation:
         left = self._end - now
         if left <= 0:
             return None
-        another_at = now + cluster.hedging.delay_s
-        if any(attempt.connection.is_moving for attempt in self._in_flight.values()):
+        another_at = now + self._hedging.delay_s
+        if any(attempt.connection.is_moving(self._hedging.delay_s) for attempt in self._in_flight.values()):
             return another_at
         if self._in_flight:
-            cluster.hedging.renew(now)
-            if not cluster.hedging.spend():
+            self._hedging.renew(now)
+            if not self._hedging.spend():
                 return another_at
         self._rounds += 1
         self._ask(connection, left / 2 if left > _WHOLE_BELOW_S else left)
@@ -953,15 +963,16 @@ class Hedging:
     0.3
     """
 
-    def __init__(self) -> None:
-        self._slowest_s = 0.0
+    def __init__(self, assumed_s: float = 0.0, longest_delay_s: float = HEDGE_DELAY_LONGEST_S) -> None:
+        self._slowest_s = assumed_s
+        self._longest_delay_s = longest_delay_s
         self._budget = HEDGES_SAVED * 100
         self._renewal_due_s = 0.0
 
     @property
     def delay_s(self) -> float:
         """How long an attempt may take before another node is asked as well."""
-        return min(max(self._slowest_s * 3, SILENCE_S), HEDGE_DELAY_LONGEST_S)
+        return min(max(self._slowest_s * 3, SILENCE_S), self._longest_delay_s)
 
     def note(self, took_s: float) -> None:
         """Notes the time of a good answer."""

@@ -157,10 +157,9 @@ class Connection(asyncio.Protocol, Inherited):
         """Whether requests can still be sent."""
         return self._transport is not None and not self._ended.done()
 
-    @property
-    def is_moving(self) -> bool:
+    def is_moving(self, tolerated_s: float = SILENCE_S) -> bool:
         """Whether a large request or response is making progress. A slow link may then be all that delays an answer."""
-        return self._progress.is_moving(time.monotonic())
+        return self._progress.is_moving(time.monotonic(), tolerated_s)
 
     def supports(self, request: messages.Request) -> bool:
         """Whether the node has all features that a request needs."""
@@ -200,7 +199,7 @@ class Connection(asyncio.Protocol, Inherited):
         except TimeoutError:
             if answer is None:
                 raise NotSent from None
-            if end - sent_at >= SILENCE_S and self.heard == heard_before and not self.is_moving:
+            if end - sent_at >= SILENCE_S and self.heard == heard_before and not self.is_moving():
                 raise Silent from None
             raise
 

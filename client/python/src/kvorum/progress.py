@@ -7,8 +7,8 @@ spends time in the socket's buffer. Both delays grow with that buffer, so the pa
 SILENCE_S = 0.3
 """A connection counts as silent if it receives nothing for this long while a request waits. Also the minimum delay before hedging."""
 
-PAUSE_LONGEST_S = 10.0
-"""The longest pause that is put down to a slow link. A node that hangs on such a link costs this long."""
+SLOW_LINK_PATIENCE_S = 10.0
+"""The longest pause that is put down to a slow link, and the longest delay before bulk data is hedged."""
 
 _PAUSES = 4
 """A socket takes more bytes when about a third of its buffer is free, so the whole buffer takes three pauses."""
@@ -35,7 +35,7 @@ class Progress:
         self._longest_pause_s = max(now - began, self._longest_pause_s * (1 - 1 / 64))
         self._moved_at = now
 
-    def is_moving(self, now: float) -> bool:
-        """Whether a large frame may still be in transit."""
-        patience_s = min(max(self._longest_pause_s * _PAUSES, SILENCE_S), PAUSE_LONGEST_S)
+    def is_moving(self, now: float, tolerated_s: float = SILENCE_S) -> bool:
+        """Whether a large frame may still be in transit. A pause shorter than ``tolerated_s`` never counts against that."""
+        patience_s = max(min(self._longest_pause_s * _PAUSES, SLOW_LINK_PATIENCE_S), tolerated_s)
         return self._moved_at is not None and now < self._moved_at + patience_s

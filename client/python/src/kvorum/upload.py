@@ -15,6 +15,7 @@ from kvorum.blake3 import hash16
 from kvorum.cluster import Cluster, extended, of_retry
 from kvorum.errors import (
     ConditionFailed,
+    ConnectError,
     Damaged,
     EarlierAttemptUnknown,
     Forbidden,
@@ -112,6 +113,7 @@ class _Upload:
 
     def __init__(self, core: Cluster, put: messages.Put, source: Source, deadline: float | None, resumes: bool) -> None:
         self._core = core
+        self._home = core.home
         self._put = put
         self._source = source
         self._deadline = core.deadline_s if deadline is None else deadline
@@ -132,7 +134,9 @@ class _Upload:
                 with contextlib.suppress(KvorumError):
                     await self._ask(messages.TakeParts, messages.UploadedParts, self._id, upload)
             found = {number: part for parts in interrupted.values() for number, part in parts.items()}
-            done = await self._finish(await self._parts(found))
+            parts = await self._parts(found)
+            self._check_open()
+            done = await self._finish(parts)
         except ConditionFailed:
             # This covers earlier attempts too, and the upload will not be resumed.
             assert self._id is not None
@@ -155,8 +159,14 @@ class _Upload:
             await self._abort(upload)
         return done
 
+    def _check_open(self) -> None:
+        """Ends the upload if the client was closed. Its next request would otherwise connect again."""
+        if self._home.is_closed:
+            raise ConnectError("the client was closed during the upload")
+
     async def _ask[T](self, request: Callable[..., messages.DataRequest], kind: type[T], *fields: Any) -> T:
         """Sends a request that precedes ``FinishUpload``."""
+        self._check_open()
         options = messages.Options(messages.draw_operation())
         if request is messages.BeginUpload:
             # It writes the key's record, so the put's quorum applies.
@@ -297,7 +307,7 @@ class _Upload:
                 missing = refusal.numbers if isinstance(refusal, PartsMissing) else ()
                 # After a lost response, the call hides later rejections because the value may be stored. An explicit retry reveals them.
                 may_succeed = missing or (attempt == 1 and not error.not_applied)
-                if attempt == FINISH_ATTEMPTS or not may_succeed:
+                if attempt == FINISH_ATTEMPTS or not may_succeed or self._home.is_closed:
                     raise
                 await asyncio.sleep(_PAUSE_S * 4 ** (attempt - 1))
                 # The parts of a slow holder count as missing, too. A longer deadline may find those that cannot be sent again.

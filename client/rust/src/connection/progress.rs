@@ -31,10 +31,10 @@ impl Progress {
         self.moved_at = Some(now);
     }
 
-    /// Whether a large frame may still be in transit.
-    pub(super) fn is_moving(&self, now: Instant) -> bool {
+    /// Whether a large frame may still be in transit. A pause shorter than `tolerated` never counts against that.
+    pub(super) fn is_moving(&self, now: Instant, tolerated: Duration) -> bool {
         let expected = self.longest_pause * Progress::PAUSES;
-        let patience = expected.clamp(limits::SILENCE, limits::PROGRESS_PAUSE_LONGEST);
+        let patience = expected.min(limits::SLOW_LINK_PATIENCE).max(tolerated);
         self.moved_at.is_some_and(|moved_at| now < moved_at + patience)
     }
 }
@@ -46,22 +46,23 @@ mod tests {
     use tokio::time::Instant;
 
     use super::Progress;
+    use crate::limits::SILENCE;
 
     #[test]
     fn the_wait_for_more_progress_follows_the_pauses_so_far() {
         let start = Instant::now();
         let at = |ms| start + Duration::from_millis(ms);
         let mut progress = Progress::default();
-        assert!(!progress.is_moving(at(0)));
+        assert!(!progress.is_moving(at(0), SILENCE));
         progress.note(at(0), at(1));
-        assert!(progress.is_moving(at(300)) && !progress.is_moving(at(301)));
+        assert!(progress.is_moving(at(300), SILENCE) && !progress.is_moving(at(301), SILENCE));
         progress.note(at(1), at(1_001));
-        assert!(progress.is_moving(at(5_000)) && !progress.is_moving(at(5_001)));
+        assert!(progress.is_moving(at(5_000), SILENCE) && !progress.is_moving(at(5_001), SILENCE));
         progress.note(at(1_001), at(60_000));
-        assert!(!progress.is_moving(at(70_000)), "the wait has an upper bound");
+        assert!(!progress.is_moving(at(70_000), SILENCE), "the wait has an upper bound");
         for _ in 0..1_000 {
             progress.note(at(80_000), at(80_000));
         }
-        assert!(!progress.is_moving(at(80_300)), "a fast link is recognised again");
+        assert!(!progress.is_moving(at(80_300), SILENCE), "a fast link is recognised again");
     }
 }

@@ -140,8 +140,29 @@ async fn a_request_on_a_slow_link_is_moving_until_the_node_stops_reading() {
     };
     let (outcome, ()) = tokio::join!(connection.ask(&put, 5 * PATIENCE), reading);
     assert_eq!(outcome, Err(NoAnswer::TimedOut));
-    assert!(connection.is_moving());
+    assert!(connection.is_moving(SILENCE));
     assert_eq!(connection.ask(&request(), 3 * PATIENCE).await, Err(NoAnswer::Silent));
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_attempt_is_extended_only_while_it_is_moving() {
+    let (here, there) = duplex(STEP_BYTES);
+    let (connection, mut node) = tokio::join!(open(here), Node::greet(there));
+    let (put, longest) = (put_of(BYTES), Duration::from_secs(60));
+    let answering = async {
+        for _ in 0..10 {
+            sleep(PATIENCE / 2).await;
+            node.stream.read_buf(node.decoder.buffer()).await.expect("it is open");
+        }
+        let id = node.asked().await;
+        node.say(&answer(id)).await;
+    };
+    let (outcome, ()) =
+        tokio::join!(connection.ask_while_moving(&put, PATIENCE, longest), answering);
+    assert_eq!(outcome, Ok(Response::Done(Nothing {})));
+    let begun = tokio::time::Instant::now();
+    assert_eq!(connection.ask_while_moving(&put, PATIENCE, longest).await, Err(NoAnswer::Silent));
+    assert!(begun.elapsed() < 5 * PATIENCE);
 }
 
 #[tokio::test(start_paused = true)]
@@ -165,9 +186,9 @@ async fn a_large_response_is_moving_while_its_parts_arrive() {
         node.say(&[0; STEP_BYTES]).await;
     }
     sleep(PATIENCE).await;
-    assert!(connection.is_moving());
+    assert!(connection.is_moving(SILENCE));
     sleep(2 * PATIENCE).await;
-    assert!(!connection.is_moving());
+    assert!(!connection.is_moving(SILENCE));
 }
 
 #[tokio::test]
