@@ -89,7 +89,7 @@ const LIMITS: Partial<Record<Limit, string>> = {
 export const NOT_READ = "A client with explicit endpoints reads neither KVORUM_TOKEN nor the default config file";
 
 const ACCESS_REFUSALS: Partial<Record<AccessRefusal, string>> = {
-  Nothing: `The node needs a token or a client certificate. Pass token, configFile, or tls with cert and key. ${NOT_READ}.`,
+  Nothing: `The node needs a token or a client certificate. Pass token, configFile, or tls with cert and key, or set token_file in the config file. ${NOT_READ}.`,
   Wrong: "The access token or the client certificate is wrong. Check that it is for this cluster.",
   Expired: "The access token or the client certificate has expired. Connect with another.",
   Revoked: "The access token or the client certificate was revoked. Connect with another.",

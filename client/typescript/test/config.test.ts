@@ -134,6 +134,7 @@ test("errors name the setting, and show no secret", async () => {
     [{ endpoints: "db1:1", tls: { ca, crl: [revocationList(1), "other.pem"] as never } }, {}, /tls.crl must be a string or bytes/],
     [{ endpoints: "db1:1", configFile: Buffer.from(key).toString("base64") }, {}, /The key's file cannot be read/],
     [{ endpoint: "db1:1" } as ConnectOptions, {}, /no option "endpoint"/],
+    [{}, { KVORUM_ENDPOINTS: "db1:74011" }, /^KVORUM_ENDPOINTS: /],
     [{}, { KVORUM_ENDPOINTS: "db1:1", KVORUM_TOKEN: `${TOKEN}0` }, /KVORUM_TOKEN is not an access token/],
     [{}, home({ "config.toml": `token_file = ${TOKEN}` }), /config.toml is not valid TOML: see line 1/],
     [{}, home({ "config.toml": `token = "${TOKEN}"` }), /no setting "token"/],

@@ -102,11 +102,20 @@ async function findFile({ configFile }: ConnectOptions, variables: NodeJS.Proces
 async function findSeeds(options: ConnectOptions, variables: NodeJS.ProcessEnv, file: ConfigFile | undefined) {
   if (options.endpoints !== undefined) return { seeds: endpointsOf(options.endpoints), origin: "the options" };
   const variable = bare(variables.KVORUM_ENDPOINTS ?? "");
-  if (variable !== "") return { seeds: parseEndpoints(variable), origin: "KVORUM_ENDPOINTS" };
+  if (variable !== "") return { seeds: endpointsOfVariable(variable), origin: "KVORUM_ENDPOINTS" };
   if (file?.endpoints.length) return { seeds: [...file.endpoints, ...(await rememberedMembers(file))], origin: file.path };
   const path = defaultConfigPath(variables);
   if (file === undefined && path !== undefined) await checkIsAbsent(path);
   return { seeds: parseEndpoints(DEV_ENDPOINTS), origin: DEV_ORIGIN };
+}
+
+function endpointsOfVariable(value: string): Endpoint[] {
+  try {
+    return parseEndpoints(value);
+  } catch (error) {
+    if (!(error instanceof ArgumentError)) throw error;
+    throw new ArgumentError(`KVORUM_ENDPOINTS: ${error.message}`);
+  }
 }
 
 /** Adds the node id and the transport that the file lists for the same address. The seed's own transport wins. */
