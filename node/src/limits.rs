@@ -438,7 +438,8 @@ pub const STARTUP_CONNECT_MS: u64 = 5_000;
 #[doc(hidden)]
 pub const STARTUP_SAMPLE_MS: u64 = 30_000;
 
-/// Lost values that a node remembers although it holds no fragment of them. Each takes the memory of its key.
+/// Lost values that a node remembers although it holds no fragment of them. Each takes the memory of its key. The same limit applies to
+/// values whose local fragments are all unreadable.
 pub const LOST_KEYS: u64 = 10_000;
 
 /// Page size when listing values that are lost or below full redundancy. Each value costs a disk read.

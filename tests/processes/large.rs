@@ -442,6 +442,45 @@ fn with_a_node_down_the_status_promises_no_tolerance_and_a_deleted_value_is_mark
     assert!(!listed.contains("film") || listed.contains("no longer stored"), "{listed}");
 }
 
+/// Stores a value of which each of three nodes has two fragments, and returns its key.
+fn put_spread(dev: &Dev, home: &Path, value: &[u8]) -> String {
+    // A value stays mirrored on two nodes if the third one is slow during the put. So each attempt uses a new value.
+    let mut keys = (0..100).map(|number| format!("film{number}"));
+    until("a value of which each node has two fragments", || {
+        let key = keys.next().expect("one of a hundred values is spread");
+        dev.kv_with_input(&["put", &key, "-"], value).expect(0);
+        dev.node_names().iter().all(|node| has_two_fragments(home, node, &key)).then_some(key)
+    })
+}
+
+/// Replaces a file by a link to itself, which cannot be opened, even by root.
+fn make_unreadable(file: &Path) {
+    let link = file.with_extension("link");
+    symlink(file, &link).and_then(|()| fs::rename(&link, file)).expect("replaced");
+}
+
+#[test]
+fn a_value_with_only_unreadable_fragments_on_a_node_is_named_and_can_be_deleted() {
+    let home = directory();
+    let dev = Dev::start(home.path(), 3);
+    let node = dev.node_names()[1].clone();
+    let is_healthy = || (dev.kv(&["status"]).code == Some(0)).then_some(());
+    until("healthy", is_healthy);
+    let key = put_spread(&dev, home.path(), &large(2));
+    for file in fragments(home.path(), &node, &key) {
+        make_unreadable(&file);
+    }
+    dev.kv(&["repair", "key", &key, "--timeout", "60s"]).expect(14);
+    until("the value is listed", || {
+        let listed = dev.kv(&["repair", "ls", "--json"]).json();
+        (listed["values"][0]["key"] == key.as_str()).then_some(())
+    });
+
+    dev.kv(&["delete", &key]).expect(0);
+    until("its files are gone", || fragments(home.path(), &node, &key).is_empty().then_some(()));
+    until("healthy again", is_healthy);
+}
+
 #[test]
 fn a_fragment_with_read_errors_is_reported_and_is_reconstructed_once_its_file_is_deleted() {
     let home = directory();
@@ -449,17 +488,9 @@ fn a_fragment_with_read_errors_is_reported_and_is_reconstructed_once_its_file_is
     let (node, value) = (dev.node_names()[1].clone(), large(2));
     let has_status = |code: i32| (dev.kv(&["status"]).code == Some(code)).then_some(());
     until("healthy", || has_status(0));
-    // A value stays mirrored on two nodes if the third one is slow during the put. So each attempt uses a new value.
-    let mut keys = (0..100).map(|number| format!("film{number}"));
-    let key = until("a value of which each node has two fragments", || {
-        let key = keys.next().expect("one of a hundred values is spread");
-        dev.kv_with_input(&["put", &key, "-"], &value).expect(0);
-        let has_share = |node: &String| has_two_fragments(home.path(), node, &key);
-        dev.node_names().iter().all(has_share).then_some(key)
-    });
+    let key = put_spread(&dev, home.path(), &value);
     let file = fragments(home.path(), &node, &key).pop().expect("a fragment");
-    // A link to itself cannot be opened, even by root.
-    fs::remove_file(&file).and_then(|()| symlink(&file, &file)).expect("replaced");
+    make_unreadable(&file);
     let repaired = dev.kv(&["repair", "key", &key, "--json", "--timeout", "60s"]).expect(14).json();
     assert_eq!(repaired["large"][0]["silent"], serde_json::json!([node]));
     let at_risk = serde_json::json!([{ "bucket": "default", "key": key, "key_base64": base64(key.as_bytes()), "state": "at_risk" }]);

@@ -40,6 +40,8 @@ pub(crate) struct Entry {
     pub(crate) has_unreported_loss: bool,
     /// No local fragment header could be read, so the last check does not know which nodes lack their share.
     pub(crate) has_unreadable_headers: bool,
+    /// The key by another holder's headers, while no local one can be read.
+    pub(crate) key_from_peer: Option<Box<RecordKey>>,
     /// The value cannot be read without the nodes that are down.
     pub(crate) needs_absent_nodes: bool,
     /// The last survey found fragments for another holder to reconstruct, and no work for this node.

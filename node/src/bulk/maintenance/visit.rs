@@ -2,6 +2,7 @@
 //!
 //! ```text
 //!   read the key from the fragments' headers
+//!     ├─ all unreadable: take the key from another holder, only to name the value and to drop it once it is replaced
 //!     │
 //!   the engine asks the key's owners for the upload's state
 //!     ├─ replaced or unknown: drop all fragments
@@ -44,6 +45,10 @@ enum Phase {
     Describing,
     /// This node has lost its last fragment, and tells the other members.
     Reporting,
+    /// No local header can be read, so the other members are asked for the key.
+    AskingForKey,
+    /// Waiting for the state of an upload whose key came from another member.
+    LookingUpUnreadable,
     /// Waiting for the upload's state. A thorough query checks whether all owners agree.
     LookingUp {
         thoroughly: bool,
@@ -165,9 +170,15 @@ impl VisitUpload {
         let unsettled = turn.holder.unsettled_mut();
         unsettled.update(upload, |entry| entry.has_unreported_loss = false);
         match self.key {
-            None if holds => unsettled.end_check(upload, |entry| {
-                (entry.risk, entry.has_unreadable_headers) = (Risk::Waiting, true);
-            }),
+            None if holds => {
+                unsettled.end_check(upload, |entry| {
+                    (entry.risk, entry.has_unreadable_headers) = (Risk::Waiting, true);
+                });
+                return match entry.key_from_peer {
+                    Some(key) => self.look_up_unreadable(turn, *key),
+                    None => self.ask_for_key(turn),
+                };
+            }
             None if entry.has_unreported_loss => return self.await_receipts(turn),
             None => unsettled.forget(upload),
             Some(_) if Planted::MendedUnasked.is_armed(turn.options.planted) => {
@@ -176,6 +187,43 @@ impl VisitUpload {
             }
             Some(_) => return self.look_up(turn, false),
         }
+        Progress::Done
+    }
+
+    /// Without its key, the status could not name a value whose local fragments are all unreadable, and they would never be collected.
+    fn ask_for_key(&mut self, turn: &mut Turn<'_>) -> Progress {
+        let upload = self.visit.upload;
+        // A failed disk must not make the other members read the headers of all values.
+        let has_room = turn.holder.unsettled().with_unreadable_headers() <= limits::LOST_KEYS;
+        let others = Vec::from_iter(turn.reachable().into_iter().filter(|node| *node != turn.me));
+        if !turn.holder.has_unreadable(upload) || !has_room || others.is_empty() {
+            return Progress::Done;
+        }
+        self.phase = Phase::AskingForKey;
+        for (number, node) in (1..).zip(others) {
+            turn.ask(node, number, BulkMessage::Describe(upload));
+        }
+        *turn.alarm_ns = turn.now.after_ms(limits::UPLOAD_LOOKUP_MS.into());
+        Progress::Waiting
+    }
+
+    /// Makes this node count and name the value, and asks for its state.
+    fn look_up_unreadable(&mut self, turn: &mut Turn<'_>, key: RecordKey) -> Progress {
+        let upload = self.visit.upload;
+        turn.holder.unsettled_mut().update(upload, |entry| {
+            (entry.key_from_peer, entry.is_counted) = (Some(Box::new(key.detached())), true);
+        });
+        self.phase = Phase::LookingUpUnreadable;
+        let work = Some((TaskKind::Collections, 0));
+        turn.look_up = Some(Question::for_maintenance(key, upload.upload, work));
+        turn.wait_long();
+        Progress::Waiting
+    }
+
+    /// Drops all local fragments of an upload that is no value.
+    fn collect(&self, turn: &mut Turn<'_>) -> Progress {
+        turn.drop_fragments(self.visit.upload, |_| true);
+        turn.holder.unsettled_mut().forget(self.visit.upload);
         Progress::Done
     }
 
@@ -304,6 +352,7 @@ impl VisitUpload {
             entry.lacking = if is_repaired { lacking } else { BTreeSet::new() };
             (entry.risk, entry.is_counted) = (risk, is_counted);
             (entry.has_unreadable_headers, entry.is_left_to_others) = (false, is_left_to_others);
+            entry.key_from_peer = None;
             entry.needs_absent_nodes = is_unreadable && risk == Risk::Waiting;
         });
         self.conclude(turn, placement, due)
@@ -515,6 +564,12 @@ impl Task for VisitUpload {
             (Phase::Describing, BulkMessage::Described { key, parts, .. }) => {
                 self.described(turn, key, &parts)
             }
+            (Phase::AskingForKey, BulkMessage::Described { key: Some(key), .. })
+                if key.key_hash() == self.visit.upload.key =>
+            {
+                self.look_up_unreadable(turn, key)
+            }
+            (Phase::AskingForKey, _) if turn.open.is_empty() => Progress::Done,
             (Phase::Finding(found), BulkMessage::Found { fragments }) => {
                 for held in fragments {
                     found.entry(held.part).or_default().entry(from).or_default().insert(held.index);
@@ -531,6 +586,11 @@ impl Task for VisitUpload {
     }
 
     fn on_verdict(&mut self, turn: &mut Turn<'_>, verdict: Verdict) -> Progress {
+        if matches!(self.phase, Phase::LookingUpUnreadable) {
+            let is_garbage = matches!(verdict, Verdict::Replaced | Verdict::Unknown)
+                && !turn.holder.keeps_garbage();
+            return if is_garbage { self.collect(turn) } else { Progress::Done };
+        }
         let Phase::LookingUp { thoroughly } = self.phase else { return Progress::Waiting };
         self.is_value = matches!(verdict, Verdict::Value { .. });
         self.is_ending = matches!(verdict, Verdict::Ending);
@@ -550,11 +610,7 @@ impl Task for VisitUpload {
                 turn.holder.unsettled_mut().end_check(upload, |entry| *entry = kept);
                 return Progress::Done;
             }
-            Verdict::Replaced | Verdict::Unknown => {
-                turn.drop_fragments(self.visit.upload, |_| true);
-                turn.holder.unsettled_mut().forget(self.visit.upload);
-                return Progress::Done;
-            }
+            Verdict::Replaced | Verdict::Unknown => return self.collect(turn),
             Verdict::Postponed => return Progress::Done,
             Verdict::Unsure | Verdict::Corrupt => self.need_all(Need::Perhaps),
             // Its parts may lack fragments that are just being sealed.

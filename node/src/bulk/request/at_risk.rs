@@ -74,7 +74,9 @@ impl Task for ListValues {
         };
         let Some(last) = self.last else { return self.next(turn) };
         let entry = turn.holder.unsettled().get(last);
-        let key = key.or_else(|| entry?.key.as_deref().cloned());
+        let remembered =
+            entry.and_then(|entry| entry.key.as_ref().or(entry.key_from_peer.as_ref()));
+        let key = key.or_else(|| remembered.map(|key| RecordKey::clone(key)));
         let is_still_listed = entry.is_some() || turn.holder.inventory().placement(last).is_some();
         if let Some(RecordKey { bucket, key, .. }) = key.filter(|_| is_still_listed) {
             self.values.push(ValueAtRisk {

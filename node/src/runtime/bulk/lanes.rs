@@ -138,8 +138,8 @@ fn read<F: Files>(worker: &mut FragmentWorker<F>, job: FragmentJob) -> FragmentD
         tracing::warn!(
             file = %name,
             %error,
-            "cannot read a fragment. Check the file's permissions and its disk. Deleting the file starts a reconstruction, which is safe \
-             only while `kv get` can read the value that `kv repair ls` names"
+            "cannot read a fragment. Check the file's permissions and its disk. Moving the file out of the data directory starts a \
+             reconstruction. Keep the file until `kv status` is healthy, because other nodes may have lost fragments of the same value"
         );
     }
     done
