@@ -15,7 +15,6 @@ use kvorum_ring::NodeId;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, copy_bidirectional, duplex};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;
-use tokio::time::sleep;
 
 use super::{Connection, Expected, NoAnswer, Pending, check};
 use crate::endpoint::Transport;
@@ -120,6 +119,12 @@ async fn a_connection_on_which_anything_came_since_the_request_is_not_silent() {
     assert_eq!(connection.ask(&ask, PATIENCE).await, Err(NoAnswer::Silent));
 }
 
+/// Lets the connection's tasks run, and then advances the paused clock.
+async fn advance_clock(by: Duration) {
+    tokio::task::yield_now().await;
+    tokio::time::advance(by).await;
+}
+
 fn put_of(bytes: usize) -> Request {
     let bucket = BucketName::from_bytes("default".into()).expect("a name");
     let key = Key::new("k").expect("a key");
@@ -134,7 +139,7 @@ async fn a_request_on_a_slow_link_is_moving_until_the_node_stops_reading() {
     let put = put_of(BYTES);
     let reading = async {
         for _ in 0..10 {
-            sleep(PATIENCE / 2).await;
+            advance_clock(PATIENCE / 2).await;
             node.stream.read_exact(&mut [0; STEP_BYTES]).await.expect("it is open");
         }
     };
@@ -151,7 +156,7 @@ async fn an_attempt_is_extended_only_while_it_is_moving() {
     let (put, longest) = (put_of(BYTES), Duration::from_secs(60));
     let answering = async {
         for _ in 0..10 {
-            sleep(PATIENCE / 2).await;
+            advance_clock(PATIENCE / 2).await;
             node.stream.read_buf(node.decoder.buffer()).await.expect("it is open");
         }
         let id = node.asked().await;
@@ -170,7 +175,7 @@ async fn requests_that_only_fill_the_buffer_do_not_hide_a_silent_node() {
     let (connection, _node) = pair().await;
     let put = put_of(LARGE_FRAME_BYTES);
     let later = async {
-        sleep(PATIENCE - SILENCE / 2).await;
+        advance_clock(PATIENCE - SILENCE / 2).await;
         connection.ask(&put, PATIENCE).await
     };
     let outcomes = tokio::join!(connection.ask(&put, PATIENCE), later);
@@ -182,12 +187,12 @@ async fn a_large_response_is_moving_while_its_parts_arrive() {
     let (connection, mut node) = pair().await;
     node.say(&(BYTES as u32).to_be_bytes()).await;
     for _ in 0..10 {
-        sleep(PATIENCE / 2).await;
+        advance_clock(PATIENCE / 2).await;
         node.say(&[0; STEP_BYTES]).await;
     }
-    sleep(PATIENCE).await;
+    advance_clock(PATIENCE).await;
     assert!(connection.is_moving(SILENCE));
-    sleep(2 * PATIENCE).await;
+    advance_clock(2 * PATIENCE).await;
     assert!(!connection.is_moving(SILENCE));
 }
 
