@@ -526,8 +526,7 @@ class Cluster:
 
     def abandon(self, silent: Connection) -> None:
         """Closes a silent connection, fails its pending requests and starts the node's backoff. A newer connection is left alone."""
-        links = (self._link(silent.node, is_bulk) for is_bulk in (False, True))
-        link = next((link for link in links if link.connection is silent), None)
+        link = next((link for link in self.home.links.values() if link.connection is silent), None)
         if link is None:
             return
         link.connection, link.backoff_until = None, _now() + UNREACHABLE_REST_S
