@@ -92,7 +92,7 @@ fn bug_23_while_copying_a_write_needs_a_quorum_of_both_replica_sets() {
     let mut put = cluster.put_request(&keys[0], "new", Replaces::Latest);
     put.options.strict = true;
     let refused = error(cluster.call(0, Request::Put(put)));
-    assert!(matches!(refused, RequestError::Unavailable { .. }), "{refused:?}");
+    assert!(matches!(refused, RequestError::Unavailable { needed: 2, got: 1, .. }), "{refused:?}");
     cluster.restart(3);
     pause_moves(&mut cluster, 3, true);
     let done = cluster.put(3, &keys[0], "new", Replaces::Latest);

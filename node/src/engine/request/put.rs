@@ -271,7 +271,7 @@ impl Put {
             return self.fail(turn, RequestError::DeadlineExceeded);
         }
         if !self.could_reach(turn) {
-            let (needed, got) = (self.copies.needed(), self.copies.owners().awaited().len());
+            let (needed, got) = (self.copies.needed(), self.copies.owners().possible());
             let (needed, got, causes) = (small(needed), small(got), self.copies.failures());
             return self.fail(turn, RequestError::Unavailable { needed, got, causes });
         }
