@@ -33,13 +33,25 @@ pub(super) async fn run(operator: &Operator, names: &[String], anew: bool) -> Ou
     let owners =
         survey.names(loss.nodes.iter().copied().filter(|node| next.member(*node).is_some()));
     operator.say([style.good("declared lost")])?;
-    operator.say(owners.first().map(|first| {
-        format!(
-            "To restore the missing replicas, run kv cluster replace {first} NEW, or kv cluster leave {}",
-            owners.join(" ")
-        )
-    }))?;
+    operator.say(next_steps(&owners, survey.cluster.target().is_some()))?;
     operator.end(document, true).await
+}
+
+/// Says how to replace the lost nodes that own partitions. No other change can begin while one is copying.
+fn next_steps(owners: &[String], is_copying: bool) -> Vec<String> {
+    let Some(first) = owners.first() else { return Vec::new() };
+    let mut steps = Vec::new();
+    if is_copying {
+        steps.push(
+            "First end the current change. kv cluster status says whether it can finish, or needs kv cluster cancel"
+                .to_owned(),
+        );
+    }
+    steps.push(format!(
+        "To restore the missing replicas, run kv cluster replace {first} NEW, or kv cluster leave {}",
+        owners.join(" ")
+    ));
+    steps
 }
 
 /// Describes the possible data loss.
