@@ -139,6 +139,35 @@ async def a_silent_owner_is_passed_over(trial: Trial) -> None:
     assert await count(trial.operator, key) == 1
 
 
+async def a_stuck_request_is_hedged_beside_large_answers(trial: Trial) -> None:
+    """A large answer is always arriving, but answers to later requests show that the link is not what delays this one."""
+    client, key = await trial.connect(deadline_ms=120_000), new_key()
+    await client.call("put", bucket="default", key=key, value=bytes(300_000), w=3)
+    stuck: list[Exchange] = []
+
+    async def script(exchange: Exchange) -> None:
+        if exchange.options["r"] != 3:
+            await exchange.link.write_slowly(frames.encode(await exchange.forward()))
+        elif stuck:
+            await exchange.relay()
+        else:
+            stuck.append(exchange)
+
+    trial.network.script = script
+    read = asyncio.ensure_future(client.call("get", bucket="default", key=key, r=3))
+
+    async def read_beside_it() -> None:
+        for _ in range(20):
+            if read.done():
+                return
+            await client.call("get", bucket="default", key=key)
+        read.cancel()
+
+    await asyncio.gather(read_beside_it(), read_beside_it(), read_beside_it())
+    assert not read.cancelled() and read.done(), "no other owner was asked while 60 later requests were answered"
+    await read
+
+
 async def an_overloaded_node_gets_the_pause_that_it_asks_for(trial: Trial) -> None:
     """The client may try another node at once."""
     client, key, pause_ms = await trial.connect(), new_key(), 200
@@ -264,6 +293,7 @@ TESTS: list[Test] = [
     a_write_stays_in_doubt_after_a_cut_connection,
     deadlines_hold_while_all_nodes_are_silent,
     a_silent_owner_is_passed_over,
+    a_stuck_request_is_hedged_beside_large_answers,
     an_overloaded_node_gets_the_pause_that_it_asks_for,
     a_refused_write_is_called_not_applied,
     a_damaged_answer_fails_one_request_at_most,

@@ -64,6 +64,8 @@ class Link:
         self._client = client
         self._node = node
         self._waiting: dict[int, asyncio.Future[Frame]] = {}
+        self._slow_write = asyncio.Lock()
+        self._behind_slow_write = bytearray()
 
     def cut(self) -> None:
         """Ends both connections at once."""
@@ -72,8 +74,20 @@ class Link:
 
     def write(self, raw: bytes) -> None:
         """Sends any bytes to the client."""
-        if not self._client.is_closing():
+        if self._slow_write.locked():
+            self._behind_slow_write += raw
+        elif not self._client.is_closing():
             self._client.write(raw)
+
+    async def write_slowly(self, raw: bytes) -> None:
+        """Sends a frame in ten steps over 0.2 s, as a slow link does. Other frames wait behind it."""
+        async with self._slow_write:
+            step = len(raw) // 10 + 1
+            for start in range(0, len(raw), step):
+                await asyncio.sleep(0.02)
+                self._client.write(raw[start : start + step])
+            self._client.write(bytes(self._behind_slow_write))
+            self._behind_slow_write.clear()
 
     def send(self, choice: str, frame: Frame) -> None:
         """Sends a node's greeting or response to the client."""

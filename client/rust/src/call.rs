@@ -307,7 +307,7 @@ impl Shared {
         let nodes = self.nodes(state.call.purpose);
         let delay = nodes.hedging().delay();
         let hedge_at = now + delay;
-        if in_flight.is_moving(delay) {
+        if in_flight.link_may_delay(delay) {
             return Some(hedge_at);
         }
         if !in_flight.is_empty() {
@@ -968,8 +968,8 @@ impl InFlight {
         self.0.is_empty()
     }
 
-    fn is_moving(&self, tolerated: Duration) -> bool {
-        self.0.iter().any(|attempt| attempt.connection.is_moving(tolerated))
+    fn link_may_delay(&self, tolerated: Duration) -> bool {
+        self.0.iter().any(|attempt| attempt.connection.link_may_delay(attempt.begun, tolerated))
     }
 
     /// Starts an attempt that may take `window`, or all the time that is `left` if a slow link needs it.

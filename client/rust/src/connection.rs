@@ -147,6 +147,12 @@ impl Connection {
         self.pending.progress().is_moving(Instant::now(), tolerated)
     }
 
+    /// Whether the link may be all that delays the request that began then: the connection is moving, and the request is not overtaken.
+    pub(crate) fn link_may_delay(&self, begun: Instant, tolerated: Duration) -> bool {
+        let progress = self.pending.progress();
+        progress.is_moving(Instant::now(), tolerated) && !progress.is_overtaken(begun)
+    }
+
     /// Fails all pending requests as lost.
     pub(crate) fn give_up(&self) {
         self.pending.close();
@@ -199,12 +205,18 @@ impl Connection {
         }
         let left = patience.saturating_sub(begun.elapsed());
         let mut answered = timeout(left, slot.answer()).await;
-        while answered.is_err() && begun.elapsed() < longest && self.is_moving(limits::SILENCE) {
+        while answered.is_err()
+            && begun.elapsed() < longest
+            && self.link_may_delay(begun, limits::SILENCE)
+        {
             let extension = limits::SILENCE.min(longest.saturating_sub(begun.elapsed()));
             answered = timeout(extension, slot.answer()).await;
         }
         match answered {
-            Ok(Some(response)) => Ok(response),
+            Ok(Some(response)) => {
+                self.pending.progress().note_answer(begun, Instant::now());
+                Ok(response)
+            }
             Ok(None) => Err(NoAnswer::Lost),
             Err(_) if left < limits::SILENCE || !slot.received_nothing() => Err(NoAnswer::TimedOut),
             // If the process was starved of CPU, the response may have arrived without being read yet.

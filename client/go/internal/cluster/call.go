@@ -205,6 +205,7 @@ func (o *operation) receive(answer transport.Answer) wire.Response {
 		o.scheduleRetry(node, retry{})
 		return nil
 	}
+	answer.Conn.NoteAnswer(ended.ticket, answer.Body)
 	response, err := wire.DecodeResponse(answer.Body)
 	if err != nil {
 		// Another attempt would probably get the same answer.

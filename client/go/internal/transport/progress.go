@@ -22,6 +22,10 @@ type progress struct {
 	isInLargeAnswer atomic.Bool
 	// loads has the unanswered requests that are large or fetch a range. The connection's mutex guards it.
 	loads map[uint64]*load
+	// sampleID is a request that recently got a large answer, at sampleAnsweredAt. Small requests with an id below overtakenBelow are
+	// held up in the node, and not on the link. The connection's mutex guards all three.
+	sampleID, overtakenBelow uint64
+	sampleAnsweredAt         time.Time
 }
 
 // A load is a request that is known to move many bytes.
@@ -40,6 +44,19 @@ type largeFrame struct {
 
 func (p *progress) now() int64 { return int64(time.Since(p.openedAt)) }
 
+// NoteAnswer records an answer, by which earlier requests may be overtaken. Only a large one can hide that they are stuck.
+func (c *Conn) NoteAnswer(ticket Ticket, body []byte) {
+	if len(body) < largeBytes {
+		return
+	}
+	c.mutex.Lock()
+	defer c.mutex.Unlock()
+	if ticket.SentAt.Sub(c.sampleAnsweredAt) >= Silence {
+		// The node has had the requests before the sample for that long, and their answers would have come before this one.
+		c.overtakenBelow, c.sampleID, c.sampleAnsweredAt = c.sampleID, ticket.id, time.Now()
+	}
+}
+
 // IdleTime returns for how long a request has shown no progress. It returns false if no large frame explains why it is slow.
 //
 // A read that waits behind large answers may well have one itself. That does not follow from the ranges of a download.
@@ -51,6 +68,9 @@ func (c *Conn) IdleTime(ticket Ticket, isRead bool) (idle time.Duration, isLarge
 	case own == nil && (!isRead || !c.isInLargeAnswer.Load() || c.fetchesRange()):
 		return 0, false
 	case own == nil || own.sentBytes == 0:
+		if ticket.id < c.overtakenBelow {
+			return 0, false
+		}
 	case own.writtenAt.Load() == 0:
 		movedAt = max(movedAt, c.wroteAt.Load())
 	default:

@@ -671,7 +671,7 @@ class _Operation:
         if left <= 0:
             return None
         another_at = now + self._hedging.delay_s
-        if any(attempt.connection.is_moving(self._hedging.delay_s) for attempt in self._in_flight.values()):
+        if any(it.connection.link_may_delay(it.at, self._hedging.delay_s) for it in self._in_flight.values()):
             return another_at
         if self._in_flight:
             self._hedging.renew(now)

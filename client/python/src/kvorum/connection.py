@@ -161,6 +161,10 @@ class Connection(asyncio.Protocol, Inherited):
         """Whether a large request or response is making progress. A slow link may then be all that delays an answer."""
         return self._progress.is_moving(time.monotonic(), tolerated_s)
 
+    def link_may_delay(self, began: float, tolerated_s: float) -> bool:
+        """Whether the link may be all that delays the request that began then, by the event loop's clock."""
+        return self.is_moving(tolerated_s) and not self._progress.is_overtaken(began)
+
     def supports(self, request: messages.Request) -> bool:
         """Whether the node has all features that a request needs."""
         return not messages.needs(request) & ~self._features
@@ -191,7 +195,9 @@ class Connection(asyncio.Protocol, Inherited):
                 self._waiting[request_id] = answer
                 self._send(frame)
                 try:
-                    return await answer
+                    response = await answer
+                    self._progress.note_answer(sent_at, loop.time())
+                    return response
                 finally:
                     self._waiting.pop(request_id, None)
                     if self._is_retired:

@@ -2,6 +2,8 @@
 //!
 //! The client sees progress only when the socket takes or returns bytes. On a slow link that happens in bursts, and the end of a request
 //! spends time in the socket's buffer. Both delays grow with that buffer, so the pauses seen so far say how long to wait for more.
+//!
+//! Frames keep their order in each direction. So the link does not explain the delay of a request that later ones have overtaken.
 
 use std::time::Duration;
 
@@ -15,6 +17,16 @@ pub(super) struct Progress {
     moved_at: Option<Instant>,
     /// A decaying maximum of the recent pauses.
     longest_pause: Duration,
+    /// A recently answered request.
+    sample: Option<Answered>,
+    /// The requests that began before this are overtaken.
+    overtaken_before: Option<Instant>,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Answered {
+    began: Instant,
+    at: Instant,
 }
 
 impl Progress {
@@ -29,6 +41,23 @@ impl Progress {
         let decayed = self.longest_pause - self.longest_pause / Progress::MEMORY;
         self.longest_pause = decayed.max(now - began);
         self.moved_at = Some(now);
+    }
+
+    /// Records the answer to a request.
+    ///
+    /// The requests before the sample had reached the node when the sample was answered. If this one began [`limits::SILENCE`] after
+    /// that, the node has had that long for them, and their answers would have come first.
+    pub(super) fn note_answer(&mut self, began: Instant, now: Instant) {
+        if self.sample.is_some_and(|sample| began < sample.at + limits::SILENCE) {
+            return;
+        }
+        self.overtaken_before = self.sample.map(|sample| sample.began);
+        self.sample = Some(Answered { began, at: now });
+    }
+
+    /// Whether an unanswered request is held up in the node, and not on the link.
+    pub(super) fn is_overtaken(&self, began: Instant) -> bool {
+        self.overtaken_before.is_some_and(|before| began < before)
     }
 
     /// Whether a large frame may still be in transit. A pause shorter than `tolerated` never counts against that.
@@ -64,5 +93,18 @@ mod tests {
             progress.note(at(80_000), at(80_000));
         }
         assert!(!progress.is_moving(at(80_300), SILENCE), "a fast link is recognised again");
+    }
+
+    #[test]
+    fn a_request_is_overtaken_only_after_the_node_has_had_time_for_it() {
+        let start = Instant::now();
+        let at = |ms| start + Duration::from_millis(ms);
+        let mut progress = Progress::default();
+        progress.note_answer(at(1_000), at(5_000));
+        progress.note_answer(at(4_000), at(6_000));
+        assert!(!progress.is_overtaken(at(0)), "all three may have reached the node together");
+        progress.note_answer(at(5_300), at(7_000));
+        assert!(progress.is_overtaken(at(0)));
+        assert!(!progress.is_overtaken(at(2_000)), "it may have arrived just before the last one");
     }
 }

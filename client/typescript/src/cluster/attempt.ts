@@ -50,6 +50,7 @@ export class Attempt implements Exchange {
 
   /** Extends the attempt, up to `endsAt`, while the bytes ahead of its answer move. Returns whether a hedge would be too early. */
   allowForLink(now: number, endsAt: number): boolean {
+    if (this.wasSent && this.connection.isOvertaken(this.begunAt)) return false;
     const { takenBytes, progressAt } = this.connection.sender;
     // Only the frames up to its own count. The kernel takes megabytes of later ones even if the node is dead.
     const isBacklogged = takenBytes < this.#endByte;
@@ -71,7 +72,7 @@ export class Attempt implements Exchange {
   }
 
   onAnswer(answer: Response | KvorumError): void {
-    this.connection.confirm(this.#endByte);
+    this.connection.confirm(this.#endByte, this.begunAt);
     this.#operation.onAnswer(this, answer);
   }
 

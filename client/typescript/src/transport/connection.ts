@@ -60,6 +60,11 @@ export class Connection {
   readonly #queued = new Set<Exchange>();
   #greeting: PromiseWithResolvers<NodeGreeting> | undefined;
   #confirmedBytes = 0;
+  /** The times of a recently answered request. */
+  #sampleBegunAt = -Infinity;
+  #sampleAnsweredAt = -Infinity;
+  /** The requests that began before this are overtaken. */
+  #overtakenBefore = -Infinity;
   #features = 0;
   #isRetired = false;
 
@@ -110,9 +115,19 @@ export class Connection {
     return this.sentBytes - this.#confirmedBytes;
   }
 
-  /** Notes that an answer proves the arrival of the first `bytes` bytes. */
-  confirm(bytes: number): void {
-    this.#confirmedBytes = Math.max(this.#confirmedBytes, bytes);
+  /** Notes the answer to a request, which proves the arrival of all bytes up to its end. */
+  confirm(endByte: number, begunAt: number): void {
+    this.#confirmedBytes = Math.max(this.#confirmedBytes, endByte);
+    if (begunAt < this.#sampleAnsweredAt + SILENCE_MS) return;
+    // The node has had the requests before the sample for that long, and their answers would have come before this one.
+    this.#overtakenBefore = this.#sampleBegunAt;
+    this.#sampleBegunAt = begunAt;
+    this.#sampleAnsweredAt = this.heardAt;
+  }
+
+  /** Whether an unanswered request is held up in the node, and not on the link. */
+  isOvertaken(begunAt: number): boolean {
+    return begunAt < this.#overtakenBefore;
   }
 
   supports(features: number): boolean {
