@@ -86,7 +86,7 @@ func parseEndpoint(text string) (endpoint Endpoint, err error) {
 	}
 	if id, rest, ok := strings.Cut(text, "@"); ok {
 		if endpoint.Node, ok = parseNodeID(id); !ok {
-			return endpoint, errors.New("the text before '@' must be a node id of 32 hex digits: ID@HOST:PORT")
+			return endpoint, errors.New("the text before '@' must be a node id of 32 hex digits, not all zero: ID@HOST:PORT")
 		}
 		if text = rest; endpoint.Security == Either {
 			endpoint.Security = TLS
