@@ -141,7 +141,7 @@ async def a_silent_owner_is_passed_over(trial: Trial) -> None:
 
 async def a_stuck_request_is_hedged_beside_large_answers(trial: Trial) -> None:
     """A large answer is always arriving, but answers to later requests show that the link is not what delays this one."""
-    client, key = await trial.connect(deadline_ms=120_000), new_key()
+    client, key = await trial.connect(deadline_ms=60_000), new_key()
     await client.call("put", bucket="default", key=key, value=bytes(300_000), w=3)
     stuck: list[Exchange] = []
 

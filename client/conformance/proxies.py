@@ -80,10 +80,11 @@ class Link:
             self._client.write(raw)
 
     async def write_slowly(self, raw: bytes) -> None:
-        """Sends a frame in ten steps over 0.2 s, as a slow link does. Other frames wait behind it."""
+        """Sends a frame in ten steps over about 0.2 s, as a slow link does. Other frames wait behind it."""
         async with self._slow_write:
             step = len(raw) // 10 + 1
-            for start in range(0, len(raw), step):
+            self._client.write(raw[:step])
+            for start in range(step, len(raw), step):
                 await asyncio.sleep(0.02)
                 self._client.write(raw[start : start + step])
             self._client.write(bytes(self._behind_slow_write))
