@@ -2,6 +2,7 @@
 
 import asyncio
 import collections
+import socket
 
 import frames
 from adapters import Client, eventually, failure
@@ -72,6 +73,16 @@ async def values_of_any_size_are_streamed(trial: Trial) -> None:
         for start, end in ((0, 0), (size // 3, size // 2), (max(size - 300, 0), size)):
             part = await client.call("download", bucket="default", key=key, start=start, end=end)
             assert part == {"size": end - start, "sum": _sum(start, end)}, (size, start, end)
+
+
+async def large_values_pass_through_a_tunnel(trial: Trial) -> None:
+    """Only the client's endpoint can be reached, and no advertised address."""
+    with socket.socket() as closed:
+        closed.bind(("127.0.0.1", 0))
+        trial.network.advertised = f"127.0.0.1:{closed.getsockname()[1]}"
+        client, key, size = await trial.connect(), new_key(), (2 << 20) + 7
+        await client.call("upload", bucket="default", key=key, size=size)
+        assert await client.call("download", bucket="default", key=key) == {"size": size, "sum": _sum(0, size)}
 
 
 async def a_changed_byte_fails_a_download(trial: Trial) -> None:
@@ -186,6 +197,7 @@ TESTS: list[Test] = [
     requests_are_pipelined,
     a_counter_has_64_bits,
     values_of_any_size_are_streamed,
+    large_values_pass_through_a_tunnel,
     a_changed_byte_fails_a_download,
     concurrent_updates_are_all_applied,
     versions_are_listed_read_and_removed,

@@ -96,7 +96,7 @@ class Link:
         if choice == "Response" and frame[0] == _TOPOLOGY:
             for node in frames.message(choice, frame)["nodes"]:
                 proxy = network.proxies[frames.struct("Node", node)["name"]]
-                node[frames.position("Node", "client_address")] = proxy.address
+                node[frames.position("Node", "client_address")] = network.advertised or proxy.address
         self.write(frames.encode(frames.from_later_version(choice, frame) if network.is_later_version else frame))
 
     async def forward(self, request: Frame) -> Frame:
@@ -193,6 +193,8 @@ class Network:
         self.proxies = {name: Proxy(self, name) for name in cluster.endpoints}
         self.script: Script = Exchange.relay
         self.seen: list[Exchange] = []
+        self.advertised: str | None = None
+        """The address that the topology gives for every node, in place of its proxy's."""
         self.is_later_version = False
         """Every answer gets unknown fields."""
 

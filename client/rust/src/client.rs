@@ -419,7 +419,14 @@ impl Shared {
         }
         let endpoint = endpoint_of(node, self.known().transport);
         let endpoint = endpoint.ok_or_else(|| (Endpoint::unknown(), ConnectError::NoAddress))?;
-        let connecting = self.nodes(purpose).connection(node.id, &endpoint, destination);
+        // The node's first connection may lead through a tunnel, which is then the only way. Or through a load balancer, which may
+        // choose another node this time.
+        let seed = self.nodes.seed_of(node.id);
+        let seed =
+            seed.map(|Endpoint { host, port, .. }| Endpoint { host, port, ..endpoint.clone() });
+        let mut endpoints = Vec::from_iter(seed.filter(|seed| *seed != endpoint));
+        endpoints.push(endpoint.clone());
+        let connecting = self.nodes(purpose).connection(node.id, endpoints, destination);
         let connection = timeout(self.deadline, connecting).await;
         connection.unwrap_or(Err(ConnectError::TimedOut)).map_err(|error| (endpoint, error))
     }

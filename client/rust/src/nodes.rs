@@ -39,6 +39,8 @@ struct Link {
 #[derive(Debug, Default)]
 struct LinkState {
     connection: Option<Arc<Connection>>,
+    /// The seed at which the connection was opened, if it was.
+    seed: Option<Endpoint>,
     backoff_until: Option<Instant>,
 }
 
@@ -100,16 +102,33 @@ impl Nodes {
         state.connection.as_ref().filter(|connection| connection.is_open()).map(Arc::clone)
     }
 
-    /// The connection to `node`, opened at `endpoint` if there is none.
+    /// The seed through which the open connection to `node` leads.
+    pub(crate) fn seed_of(&self, node: NodeId) -> Option<Endpoint> {
+        let link = self.link(node);
+        let state = link.state.try_lock().ok()?;
+        state.seed.clone().filter(|_| state.connection.as_ref().is_some_and(|it| it.is_open()))
+    }
+
+    /// The connection to `node`. If there is none, it is opened at the first of `endpoints` that works.
     pub(crate) async fn connection(
         &self,
         node: NodeId,
-        endpoint: &Endpoint,
+        endpoints: Vec<Endpoint>,
         destination: Destination,
     ) -> Result<Arc<Connection>, ConnectError> {
         let link = self.link(node);
         let expected = Expected { node: Some(node), cluster: self.cluster() };
-        let dialling = dial(Arc::clone(&self.dialler), endpoint.clone(), expected, self.in_flight);
+        let (dialler, in_flight) = (Arc::clone(&self.dialler), self.in_flight);
+        let dialling = async move {
+            let mut dialled = Err(ConnectError::NoAddress);
+            for endpoint in endpoints {
+                dialled = dial(Arc::clone(&dialler), endpoint, expected.clone(), in_flight).await;
+                if dialled.is_ok() {
+                    break;
+                }
+            }
+            dialled
+        };
         let failure = link.failure();
         let patience = match (destination, &failure) {
             (Destination::ThisNode, _) => return link.connect(dialling, destination).await,
@@ -131,7 +150,7 @@ impl Nodes {
         let Ok(mut state) = link.state.try_lock() else { return };
         if state.connection.as_ref().is_some_and(|current| Arc::ptr_eq(current, silent)) {
             let backoff_until = Some(Instant::now() + limits::UNREACHABLE_REST);
-            *state = LinkState { connection: None, backoff_until };
+            *state = LinkState { backoff_until, ..LinkState::default() };
             link.set_failure(Some(ConnectError::Resting));
             silent.give_up();
         }
@@ -158,11 +177,11 @@ impl Nodes {
         };
         let stagger = SEED_STAGGER.min(patience / 2 / seeds.len().max(1) as u32);
         let (connection, seed) = race(seeds.iter().map(attempt), stagger).await?;
-        Ok((self.adopt(connection).await, seed))
+        Ok((self.adopt(connection, &seed).await, seed))
     }
 
     /// Adds a connection to the pool under the id from its greeting.
-    async fn adopt(&self, connection: Connection) -> Arc<Connection> {
+    async fn adopt(&self, connection: Connection, seed: &Endpoint) -> Arc<Connection> {
         let connection = Arc::new(connection);
         self.cluster
             .lock()
@@ -174,6 +193,7 @@ impl Nodes {
         // Keep an open connection, since requests may be pending on it.
         if !state.connection.as_ref().is_some_and(|current| current.is_open()) {
             state.connection = Some(Arc::clone(&connection));
+            state.seed = Some(seed.clone());
         }
         link.set_failure(None);
         connection
@@ -226,11 +246,11 @@ impl Link {
         self.set_failure(opened.as_ref().err().cloned());
         *state = match &opened {
             Ok(connection) => {
-                LinkState { connection: Some(Arc::clone(connection)), backoff_until: None }
+                LinkState { connection: Some(Arc::clone(connection)), ..LinkState::default() }
             }
             Err(_) => {
                 let backoff_until = Some(Instant::now() + limits::UNREACHABLE_REST);
-                LinkState { connection: None, backoff_until }
+                LinkState { backoff_until, ..LinkState::default() }
             }
         };
         opened
@@ -345,7 +365,7 @@ mod tests {
         let nodes = Nodes::new(dialler, None, IN_FLIGHT);
         let endpoint: Endpoint = format!("plain://n1.example:{port}").parse().expect("an endpoint");
         let accepting = async { Node::greet(listener.accept().await.expect("a client").0).await };
-        let connecting = nodes.connection(NodeId(1), &endpoint, Destination::ThisNode);
+        let connecting = nodes.connection(NodeId(1), vec![endpoint], Destination::ThisNode);
         let (connection, _node) = tokio::join!(connecting, accepting);
         assert_eq!(connection.expect("it answers").node(), NodeId(1));
     }

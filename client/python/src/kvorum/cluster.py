@@ -504,12 +504,10 @@ class Cluster:
 
     async def _open(self, link: _Link, known: messages.TopologyNode) -> Connection | ConnectError:
         try:
-            endpoint = Endpoint.parse(known.client_address)
-            endpoint = Endpoint(endpoint.host, endpoint.port, known.id, self._plain)
-            connection = await Connection.open(endpoint, self._identity, self._token)
+            connection = await self._dial(known)
             if connection.node != known.id or connection.cluster != self._cluster:
                 connection.give_up()
-                raise ConnectError(f"{endpoint}: another node answered")
+                raise ConnectError(f"{known.client_address}: another node answered")
             link.connection, link.failure = connection, None
             return connection
         except (ConnectError, ValueError, asyncio.CancelledError) as cause:
@@ -523,6 +521,18 @@ class Cluster:
             return error
         finally:
             link.opening = None
+
+    async def _dial(self, known: messages.TopologyNode) -> Connection:
+        """A second connection first tries the address of the first. That may be a tunnel, and the only way to the node."""
+        parsed = Endpoint.parse(known.client_address)
+        advertised = (parsed.host, parsed.port)
+        first = self._link(known.id).connection
+        if first is not None and first.is_open and first.address != advertised:
+            # A load balancer may lead to another node this time.
+            with contextlib.suppress(ConnectError):
+                tunnel = Endpoint(*first.address, known.id, self._plain)
+                return await Connection.open(tunnel, self._identity, self._token)
+        return await Connection.open(Endpoint(*advertised, known.id, self._plain), self._identity, self._token)
 
     def abandon(self, silent: Connection) -> None:
         """Closes a silent connection, fails its pending requests and starts the node's backoff. A newer connection is left alone."""

@@ -58,6 +58,8 @@ class Connection(asyncio.Protocol, Inherited):
         self.knows_owners = False
         """The node was found not to have forgotten any owner. That holds until it restarts."""
         self.is_plain = True
+        self.address = ("", 0)
+        """The host and port at which it was opened."""
         self._features = 0
         self.heard = 0
         """Counts the reads that returned bytes, including partial responses."""
@@ -119,7 +121,7 @@ class Connection(asyncio.Protocol, Inherited):
                 f"{endpoint}: plaintext is for loopback only; give an identity with the cluster's authority"
             )
         transport, connection = await loop.create_connection(cls, endpoint.host, endpoint.port, **options)
-        connection.is_plain = identity is None
+        connection.is_plain, connection.address = identity is None, (endpoint.host, endpoint.port)
         try:
             if identity is not None:
                 # The chain is verified. The rest is checked here, before anything is sent.

@@ -157,7 +157,7 @@ export class Membership {
       return new ConnectionError(`${addressOf(seed)}: the node belongs to the cluster ${opened.cluster}, not ${redacted(this.#cluster)}`);
     }
     this.#usesTls ||= !opened.isPlain;
-    const connection = this.#pool.adopt(opened, "requests");
+    const connection = this.#pool.adoptSeed(opened, seed);
     const told = await this.#fetch(connection, CONNECT_MS);
     if (told instanceof KvorumError) {
       return new ConnectionError(`${addressOf(seed)}: ${told.message}`, told instanceof RequestError ? told : undefined);

@@ -2,7 +2,7 @@
 // The pieces of large values get a second connection, so that small requests, such as a lease's renewals, do not wait behind them.
 
 import { performance } from "node:perf_hooks";
-import { parseEndpoint } from "../config/endpoint.ts";
+import { addressOf, type Endpoint, parseEndpoint } from "../config/endpoint.ts";
 import { ConnectionError } from "../errors.ts";
 import { type Connection, SILENCE_MS } from "../transport/connection.ts";
 import { type Credentials, dial } from "../transport/dial.ts";
@@ -29,6 +29,8 @@ interface Link {
 export class Pool {
   readonly #links = { requests: new Map<string, Link>(), bulk: new Map<string, Link>() };
   readonly #retired = new Set<Connection>();
+  /** For each connection to one of the client's endpoints, that endpoint. */
+  readonly #seeds = new WeakMap<Connection, Endpoint>();
   readonly #closing = new AbortController();
   readonly #credentials: Credentials;
   /** Members must belong to the same cluster as the endpoint that named them, and use the same transport. */
@@ -44,7 +46,12 @@ export class Pool {
   }
 
   /** Takes over a connection to an endpoint. Returns the node's connection, which may be an older one with requests in flight. */
-  adopt(connection: Connection, purpose: Purpose): Connection {
+  adoptSeed(connection: Connection, seed: Endpoint): Connection {
+    this.#seeds.set(connection, seed);
+    return this.#adopt(connection, "requests");
+  }
+
+  #adopt(connection: Connection, purpose: Purpose): Connection {
     const existing = this.ready(connection.node, purpose);
     if (existing || this.closed.aborted) connection.close();
     this.#model = { cluster: connection.cluster, isPlain: connection.isPlain };
@@ -105,9 +112,8 @@ export class Pool {
 
   async #open(link: Link, { id, clientAddress }: Node, purpose: Purpose): Promise<Connection | ConnectionError> {
     try {
-      const transport = this.#model.isPlain ? "plain" : "tls";
-      const connection = await dial({ ...parseEndpoint(clientAddress), node: id, transport }, this.#credentials, this.closed);
-      if (connection.cluster === this.#model.cluster) return this.adopt(connection, purpose);
+      const connection = await this.#dial(id, parseEndpoint(clientAddress));
+      if (connection.cluster === this.#model.cluster) return this.#adopt(connection, purpose);
       connection.close();
       throw new ConnectionError(`${clientAddress}: the node belongs to the cluster ${connection.cluster}`);
     } catch (error) {
@@ -115,6 +121,17 @@ export class Pool {
       // An endpoint may have led to the same node meanwhile.
       return this.ready(id, purpose) ?? this.#rest(link, failure);
     }
+  }
+
+  /** A second connection first tries the endpoint of the first. That may be a tunnel, and the only way to the node. */
+  async #dial(node: string, advertised: Endpoint): Promise<Connection> {
+    const transport = this.#model.isPlain ? "plain" : "tls";
+    const at = (address: Endpoint) => dial({ ...address, node, transport }, this.#credentials, this.closed);
+    const first = this.ready(node, "requests");
+    const seed = first && this.#seeds.get(first);
+    if (seed === undefined || addressOf(seed) === addressOf(advertised)) return await at(advertised);
+    // A load balancer may lead to another node this time.
+    return await at(seed).catch(() => at(advertised));
   }
 
   #rest(link: Link, failure: ConnectionError): ConnectionError {
