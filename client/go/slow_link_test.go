@@ -1,6 +1,7 @@
 package kvorum
 
 import (
+	"context"
 	"io"
 	"net"
 	"slices"
@@ -124,7 +125,11 @@ func TestAPieceAtAFrozenNodeIsHedged(t *testing.T) {
 	link.freezes.Store(true)
 	must(bucket.Put(t.Context(), key, make([]byte, wire.ValueBytes+1)))
 	link.freezes.Store(true)
-	must(io.ReadAll(must(bucket.Open(t.Context(), key))))
+	reader, opened := must(bucket.Open(t.Context(), key)), time.Now()
+	must(io.ReadAll(reader))
+	if took := time.Since(opened); took < 2*time.Second {
+		t.Errorf("the range was hedged after %v, like a small request", took)
+	}
 	// Without a hedge, each waits for its first attempt to expire.
 	if took := time.Since(begun); took > patience {
 		t.Errorf("the transfers took %v", took)
@@ -140,4 +145,78 @@ func TestALargePutAtAFrozenNodeIsHedged(t *testing.T) {
 	if took := time.Since(begun); took > patience/2 {
 		t.Errorf("the put took %v", took)
 	}
+}
+
+func TestAWatchOutlastsItsTimeoutWhileAnAnswerArrives(t *testing.T) {
+	t.Parallel()
+	const timeout, steps = 500 * time.Millisecond, 30
+	node := startMocks(t, 1, "n1")[0]
+	state := wire.KeyState{Digest: [16]byte{1}}
+	trickle := func(e *exchange, response wire.Response) {
+		frame := wire.AppendResponse(nil, e.id, response)
+		for step := range steps {
+			e.client.Write(frame[step*len(frame)/steps : (step+1)*len(frame)/steps])
+			time.Sleep(3 * timeout / steps)
+		}
+	}
+	node.restart(func(v *view) {
+		v.script = func(e *exchange) {
+			switch e.request.Tag() {
+			case wire.RequestListDigests:
+				e.answer(&wire.DigestsResponse{Items: []wire.KeyDigest{{Key: "k"}}})
+			case wire.RequestBatchGetState:
+				trickle(e, &wire.BatchStateResponse{Outcomes: []wire.StateOutcome{(*wire.DoneStateOutcome)(&state)}})
+			case wire.RequestGetState:
+				trickle(e, (*wire.StateResponse)(&state))
+			default:
+				node.handle(view{}, e)
+			}
+		}
+	})
+	var client *Client
+	eventually(t, func() (err error) {
+		client, err = Connect(t.Context(), Config{Endpoints: []string{node.address()}, Timeout: timeout})
+		return err
+	})
+	defer client.Close()
+	ctx, cancel := context.WithTimeout(t.Context(), patience)
+	defer cancel()
+	for _, err := range must(client.Bucket("default").Watch("", nil)).CatchUp(ctx) {
+		check(err)
+	}
+}
+
+func TestTheDownloadsOfAClientShareALimitOfRanges(t *testing.T) {
+	t.Parallel()
+	const limit, size = 6, wire.ValueBytes + 1
+	relay, client := startRelay(t)
+	bucket, key := client.Bucket("default"), newKey(t)
+	must(bucket.Put(t.Context(), key, make([]byte, size)))
+	reader := must(bucket.Open(t.Context(), key))
+	var arrived atomic.Int32
+	isFull := make(chan struct{})
+	relay.play(func(*exchange) {
+		if arrived.Add(1) == limit {
+			close(isFull)
+		}
+	})
+	var readers sync.WaitGroup
+	for range 2 * limit {
+		readers.Go(func() { reader.ReadAt(make([]byte, size), 0) })
+	}
+	<-isFull
+	// Further ranges would have been sent by now.
+	time.Sleep(100 * time.Millisecond)
+	if count := arrived.Load(); count > limit {
+		t.Errorf("%d ranges are in flight", count)
+	}
+	reader.Close()
+	readers.Wait()
+}
+
+func TestConnectingAllowsForASatellitesRoundTrips(t *testing.T) {
+	t.Parallel()
+	node := startMocks(t, 1, "n1")[0]
+	node.restart(func(v *view) { v.beforeGreeting = func() { time.Sleep(3 * 700 * time.Millisecond) } })
+	connect(t, node.address())
 }

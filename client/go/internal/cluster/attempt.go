@@ -18,11 +18,15 @@ const (
 	backoffLongest = time.Second
 	// wholeBelow is the remaining time that is too short to be shared between two attempts.
 	wholeBelow = 500 * time.Millisecond
+	// cheapBytes is the size of a write whose hedge hardly loads a slow link: it takes 30 ms at 1 Mbit/s.
+	cheapBytes = 4 << 10
+	// bulkHedgeDelay outlasts the stalls of a wireless link, and a slow disk. The hedge of a piece moves megabytes.
+	bulkHedgeDelay = 3 * time.Second
 )
 
 // attempt sends the request to the best node, and sets the time of the next attempt. It may wait, so it returns the current time.
 func (o *operation) attempt(now time.Time) time.Time {
-	if slices.ContainsFunc(o.flights, o.mayBeMoving) {
+	if o.waitsForLink(now) {
 		o.nextAt = now.Add(o.cluster.hedging.delay())
 		return now
 	}
@@ -38,22 +42,51 @@ func (o *operation) attempt(now time.Time) time.Time {
 	return now
 }
 
-// mayBeMoving reports whether a large request or answer may only be on a slow link. A hedge would share that link, and slow it further.
-func (o *operation) mayBeMoving(f flight) bool {
-	idle, isLarge := f.conn.IdleTime(f.ticket, !o.is(write))
-	return isLarge && idle < max(o.cluster.hedging.delay(), f.conn.BufferTime())
+// waitsForLink reports whether a hedge must wait, because it would share a slow link with an attempt and slow it further.
+func (o *operation) waitsForLink(now time.Time) bool {
+	for index := range o.flights {
+		f := &o.flights[index]
+		// The hedge of a small request gets past the transfers on its first connection, which may save a lease.
+		isSmall := f.ticket.Bytes <= cheapBytes && !o.is(patient) && (o.is(write) || f.conn.FetchesRange())
+		if movedAt, pause := o.progress(f); !isSmall && now.Sub(movedAt) < pause {
+			return true
+		}
+	}
+	return false
+}
+
+// progress returns when the bytes of an attempt last moved, and how long they may pause.
+func (o *operation) progress(f *flight) (movedAt time.Time, pause time.Duration) {
+	p := f.conn.Progress(&f.ticket)
+	movedAt, pause = p.MovedAt, p.Pause
+	// A node takes a while for a large answer, so an overtaken one may be arriving by now.
+	mayBeArriving := o.is(patient) && p.IsInAnswer
+	if p.IsOvertaken && !mayBeArriving {
+		movedAt, pause = f.ticket.SentAt, 0
+	}
+	if o.is(bulk) {
+		pause = max(pause, bulkHedgeDelay)
+	}
+	return movedAt, pause
 }
 
 // prolongMovingFlights gives more time to the attempts whose bytes are seen to move, because another one would have to start over.
 func (o *operation) prolongMovingFlights(now time.Time) {
-	for index, f := range o.flights {
+	for index := range o.flights {
+		f := &o.flights[index]
 		if now.Before(f.giveUpAt) {
 			continue
 		}
-		patience := min(longestHedgeDelay, now.Sub(f.ticket.SentAt)/2)
-		if idle, isLarge := f.conn.IdleTime(f.ticket, !o.is(write)); isLarge && idle < patience {
-			o.flights[index].giveUpAt = now.Add(min(patience, o.end.Add(o.grace).Sub(now)))
+		movedAt, pause := o.progress(f)
+		// With a short timeout, a long pause would leave no time for another node.
+		until := movedAt.Add(min(pause, now.Sub(f.ticket.SentAt)/2))
+		if !until.After(now) {
+			continue
 		}
+		if o.is(patient) {
+			o.extendTo(until)
+		}
+		f.giveUpAt = now.Add(min(until.Sub(now), o.end.Add(o.grace).Sub(now)))
 	}
 }
 

@@ -14,7 +14,7 @@ import (
 const (
 	// answerGrace is how much longer the client waits than the deadline that it sends: a node's error says more than a timeout.
 	answerGrace = 250 * time.Millisecond
-	// onTheWay is the transmission time for bulk data on top of the timeout: enough for three pieces at a time at 2 Mbit/s.
+	// onTheWay is the time that bulk data gets on top of the timeout, even if no progress shows.
 	onTheWay = time.Minute
 	// mostFlights limits the attempts that are in flight at once, each at another node.
 	mostFlights = 4
@@ -65,8 +65,8 @@ type flight struct {
 // An operation is the state of a running call.
 //
 // Each attempt gets half of the remaining time, so that another node can be tried if one hangs. An unusually slow attempt is hedged:
-// the operation is also sent to another node with the same id, and the first success wins. Neither applies while the bytes of a large
-// request or answer are moving.
+// the operation is also sent to another node with the same id, and the first success wins. Neither applies while the bytes ahead of the
+// answer are moving.
 type operation struct {
 	cluster *Cluster
 	ctx     context.Context
@@ -205,7 +205,6 @@ func (o *operation) receive(answer transport.Answer) wire.Response {
 		o.scheduleRetry(node, retry{})
 		return nil
 	}
-	answer.Conn.NoteAnswer(ended.ticket, answer.Body)
 	response, err := wire.DecodeResponse(answer.Body)
 	if err != nil {
 		// Another attempt would probably get the same answer.

@@ -16,8 +16,12 @@ import (
 	"kvorum.internal/kvorum.git/client/go/internal/wire"
 )
 
-// closePatience is how long Close waits for the calls that clean up. One of them may be stuck in its caller's reader.
-const closePatience = 3 * time.Second
+const (
+	// closePatience is how long Close waits for the calls that clean up. One of them may be stuck in its caller's reader.
+	closePatience = 3 * time.Second
+	// mostRanges limits the large ranges that all downloads fetch at once. A node refuses reads while over 32 MiB of answers wait.
+	mostRanges = 6
+)
 
 // Config has the settings of a [Cluster].
 type Config struct {
@@ -49,6 +53,8 @@ type Cluster struct {
 	suspect chan struct{}
 	hedging hedging
 	spread  atomic.Uint64
+	// ranges has an element for each large range in flight.
+	ranges chan struct{}
 	// operations saves a channel, a timer and their garbage for each request. Each client has its own pool, because a timer that was
 	// made in a bubble of testing/synctest ends the process if it is used outside.
 	operations sync.Pool
@@ -65,6 +71,7 @@ func Connect(ctx context.Context, config Config) (*Cluster, error) {
 	c := &Cluster{config: config, suspect: make(chan struct{}, 1), links: map[wire.NodeID]*link{}, refreshed: make(chan struct{})}
 	c.lifetime, c.end = context.WithCancelCause(context.Background())
 	c.accepting, c.stopAccepting = context.WithCancel(context.Background())
+	c.ranges = make(chan struct{}, mostRanges)
 	c.operations.New = newOperation
 	c.spread.Store(rand.Uint64N(1024))
 	c.hedging.budget = hedgesSaved * hedgeCost
@@ -165,6 +172,17 @@ func (c *Cluster) Pause(ctx context.Context, length time.Duration) error {
 	case <-c.lifetime.Done():
 	}
 	return c.Interruption(ctx)
+}
+
+// ReserveRange waits until the client may fetch another large range. The caller must then call release.
+func (c *Cluster) ReserveRange(ctx context.Context) (release func(), err error) {
+	select {
+	case c.ranges <- struct{}{}:
+		return func() { <-c.ranges }, nil
+	case <-ctx.Done():
+	case <-c.lifetime.Done():
+	}
+	return nil, &Failure{Cause: c.Interruption(ctx)}
 }
 
 // Topology returns the last known topology.

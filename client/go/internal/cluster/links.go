@@ -218,12 +218,12 @@ func (c *Cluster) AskNode[T wire.Response](ctx context.Context, node wire.NodeID
 	return c.ask[T](ctx, conn, request, c.config.Timeout+answerGrace)
 }
 
-// ask sends a read over one connection, once.
+// ask sends a read over one connection, once. Its patience does not count the round trip, or the time in which bytes are moving.
 func (c *Cluster) ask[T wire.Response](ctx context.Context, conn *transport.Conn, request wire.Request, patience time.Duration) (T, error) {
 	var none T
-	ctx, cancel := context.WithTimeout(ctx, patience)
+	patient, cancel := context.WithTimeout(ctx, patience+conn.RoundTrip)
 	defer cancel()
-	if !conn.Reserve(ctx) {
+	if !conn.Reserve(patient) {
 		return none, &Failure{Cause: transport.ErrNotSent}
 	}
 	answers := make(chan transport.Answer, 1)
@@ -231,15 +231,22 @@ func (c *Cluster) ask[T wire.Response](ctx context.Context, conn *transport.Conn
 	if err != nil {
 		return none, &Failure{Cause: err}
 	}
-	select {
-	case answer := <-answers:
-		return decodeAnswer[T](answer)
-	case <-ctx.Done():
-		if conn.Forget(ticket); ctx.Err() == context.DeadlineExceeded {
-			c.abandonIfSilent(conn)
+	giveUpAt, _ := patient.Deadline()
+	for ctx.Err() == nil && time.Now().Before(giveUpAt) {
+		select {
+		case answer := <-answers:
+			return decodeAnswer[T](answer)
+		case <-ctx.Done():
+		case <-time.After(time.Until(giveUpAt)):
+			if progress := conn.Progress(&ticket); !progress.IsOvertaken && progress.MovedAt.After(ticket.SentAt) {
+				giveUpAt = progress.MovedAt.Add(progress.Pause)
+			}
 		}
-		return none, &Failure{Cause: errNoAnswer}
 	}
+	if conn.Forget(ticket); ctx.Err() != context.Canceled {
+		c.abandonIfSilent(conn)
+	}
+	return none, &Failure{Cause: errNoAnswer}
 }
 
 func decodeAnswer[T wire.Response](answer transport.Answer) (none T, err error) {

@@ -76,7 +76,7 @@ func (c *Cluster) askSeed(ctx context.Context, result dialed) error {
 		return err
 	}
 	conn := cmp.Or(c.openConn(result.conn.Welcome.Node), result.conn)
-	fresh, err := c.fetch(ctx, conn, transport.ConnectPatience)
+	fresh, err := c.fetch(ctx, conn, cutOffPatience)
 	if err != nil {
 		return fmt.Errorf("%s: cannot fetch the topology: %w", result.seed.Address(), err)
 	}

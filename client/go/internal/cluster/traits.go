@@ -31,6 +31,8 @@ const (
 	transfer
 	// bulk: it moves bulk data, which may be slow on the network or disk.
 	bulk
+	// patient: it outlasts its timeout while its bytes are moving, because its caller would only send it again.
+	patient
 	// placed: it needs specific fragment holders. If those fail, the part is placed again instead of retrying.
 	placed
 )
@@ -64,11 +66,11 @@ func traitsOf(request wire.Request) traits {
 		return traits{options: &r.Options, bucket: r.Bucket, needs: wire.FeatureWatch}
 	case *wire.ListDigestsRequest:
 		// A page of digests is slow even on a healthy node.
-		return traits{options: &r.Options, bucket: r.Bucket, flags: unhedged, needs: wire.FeatureWatch}
+		return traits{options: &r.Options, bucket: r.Bucket, flags: unhedged | patient, needs: wire.FeatureWatch}
 	case *wire.GetStateRequest:
-		return traits{options: &r.Options, bucket: r.Bucket, key: r.Key, needs: wire.FeatureWatch}
+		return traits{options: &r.Options, bucket: r.Bucket, key: r.Key, flags: patient, needs: wire.FeatureWatch}
 	case *wire.BatchGetStateRequest:
-		return traits{options: &r.Options, bucket: r.Bucket, needs: wire.FeatureWatch}
+		return traits{options: &r.Options, bucket: r.Bucket, flags: patient, needs: wire.FeatureWatch}
 	}
 	return transferTraitsOf(request)
 }
@@ -82,7 +84,7 @@ func transferTraitsOf(request wire.Request) traits {
 	case *wire.PlacePartRequest:
 		return traits{options: &r.Options, bucket: r.Bucket, part: partOf(r.Upload, r.Number), flags: transfer}
 	case *wire.PutPieceRequest:
-		return traits{options: &r.Options, bucket: r.Bucket, part: partOf(r.Upload, r.Place.Number), flags: transfer | bulk | placed}
+		return traits{options: &r.Options, bucket: r.Bucket, part: partOf(r.Upload, r.Place.Number), flags: transfer | bulk | patient | placed}
 	case *wire.SealPartRequest:
 		return traits{options: &r.Options, bucket: r.Bucket, part: partOf(r.Upload, r.Place.Number), flags: transfer | bulk | placed}
 	case *wire.FinishUploadRequest:
@@ -92,7 +94,7 @@ func transferTraitsOf(request wire.Request) traits {
 	case *wire.DiscardPartsRequest:
 		return traits{options: &r.Options, bucket: r.Bucket, needs: wire.FeatureRedundancy}
 	case *wire.GetRangeRequest:
-		return traits{options: &r.Options, bucket: r.Bucket, part: wire.Some(r.Part.ID), flags: transfer | bulk}
+		return traits{options: &r.Options, bucket: r.Bucket, part: wire.Some(r.Part.ID), flags: transfer | bulk | patient}
 	}
 	return traits{}
 }

@@ -39,55 +39,57 @@ type Answer struct {
 	Body []byte
 }
 
-// A Ticket identifies a request that was sent.
-type Ticket struct {
-	SentAt time.Time
-	id     uint64
-	heard  uint64
+// A pending is a request without an answer.
+type pending struct {
+	// answers is nil if the request is forgotten.
+	answers chan<- Answer
+	sentAt  time.Time
+	bytes   int
+	isRange bool
 }
 
 // A Conn is a connection after the greetings. It is safe for concurrent use.
 type Conn struct {
 	Welcome *wire.WelcomeGreeting
+	// RoundTrip is how long the exchange of greetings took.
+	RoundTrip time.Duration
 	// KnowsOwners is set once the node was found not to have forgotten an owner. That holds until it restarts.
 	KnowsOwners atomic.Bool
 
-	socket, stream net.Conn
+	socket *meteredSocket
+	stream net.Conn
 	// slots has an element for each request that the node has not answered, even if its caller has left. That bounds the queues.
-	slots chan struct{}
-	ended chan struct{}
-	// heard counts the reads that returned bytes.
-	heard  atomic.Uint64
+	slots  chan struct{}
+	ended  chan struct{}
 	lastID atomic.Uint64
-	progress
+	traffic
 
 	mutex   sync.Mutex
 	hasWork sync.Cond
-	// waiting has a nil channel for a forgotten request.
-	waiting     map[uint64]chan<- Answer
-	frames      []byte
-	largeFrames []largeFrame
+	waiting map[uint64]pending
+	frames  []byte
+	// largeFrames wait in a queue of their own, so that small requests overtake them.
+	largeFrames [][]byte
 	// unanswered is the first forgotten request after which nothing was heard.
 	unanswered          Ticket
 	isClosed, isRetired bool
 }
 
-func newConn(socket, stream net.Conn, welcome *wire.WelcomeGreeting) *Conn {
+func newConn(socket *meteredSocket, stream net.Conn, welcome *wire.WelcomeGreeting) *Conn {
 	c := &Conn{
 		Welcome: welcome,
 		socket:  socket,
 		stream:  stream,
 		slots:   make(chan struct{}, wire.RequestsInFlight),
 		ended:   make(chan struct{}),
-		waiting: map[uint64]chan<- Answer{},
+		waiting: map[uint64]pending{},
 	}
-	c.openedAt, c.loads = time.Now(), map[uint64]*load{}
 	c.hasWork.L = &c.mutex
 	return c
 }
 
 // IsPlain reports whether the connection has no TLS.
-func (c *Conn) IsPlain() bool { return c.stream == c.socket }
+func (c *Conn) IsPlain() bool { return c.stream == net.Conn(c.socket) }
 
 // Supports reports whether the node has all these features.
 func (c *Conn) Supports(features uint64) bool { return features&^c.Welcome.Features == 0 }
@@ -114,7 +116,7 @@ func (c *Conn) TryReserve() bool {
 
 // Reserve waits for room for one [Conn.Send], and reports whether it got some.
 func (c *Conn) Reserve(ctx context.Context) bool {
-	waited := Ticket{SentAt: time.Now(), heard: c.heard.Load()}
+	waited := Ticket{SentAt: time.Now(), heard: c.socket.heard.Load()}
 	select {
 	case c.slots <- struct{}{}:
 		return true
@@ -128,7 +130,7 @@ func (c *Conn) Reserve(ctx context.Context) bool {
 // Send queues a request for which room is reserved, and keeps no reference to it. Unless it fails or the request is forgotten, the
 // channel gets exactly one answer, for which it must have room.
 func (c *Conn) Send(request wire.Request, answers chan<- Answer, now time.Time) (Ticket, error) {
-	ticket := Ticket{SentAt: now, id: c.lastID.Add(1), heard: c.heard.Load()}
+	ticket := Ticket{SentAt: now, id: c.lastID.Add(1), heard: c.socket.heard.Load()}
 	var pieceFrame []byte
 	if request.Tag() == wire.RequestPutPiece {
 		pieceFrame = wire.AppendRequest(pieces.Borrow()[:0], ticket.id, request)
@@ -140,63 +142,62 @@ func (c *Conn) Send(request wire.Request, answers chan<- Answer, now time.Time) 
 		return ticket, ErrNotSent
 	}
 	if pieceFrame != nil {
-		c.queueLarge(ticket, pieceFrame)
-	} else if err := c.queue(ticket, request); err != nil {
+		c.largeFrames, ticket.Bytes = append(c.largeFrames, pieceFrame), len(pieceFrame)
+	} else if err := c.queue(&ticket, request); err != nil {
 		<-c.slots
 		return ticket, err
 	}
-	c.waiting[ticket.id] = answers
+	sent := pending{answers: answers, sentAt: now, bytes: ticket.Bytes, isRange: request.Tag() == wire.RequestGetRange}
+	c.waiting[ticket.id] = sent
+	c.noteRequest(sent)
+	ticket.delivered, ticket.end = c.answered, c.queued
 	c.hasWork.Signal()
 	return ticket, nil
 }
 
-// queue needs the mutex.
-func (c *Conn) queue(ticket Ticket, request wire.Request) error {
+// queue needs the mutex. It sets the ticket's size.
+func (c *Conn) queue(ticket *Ticket, request wire.Request) error {
 	start := len(c.frames)
 	frames := wire.AppendRequest(c.frames, ticket.id, request)
-	switch length := len(frames) - start - wire.HeaderBytes; {
-	case length > wire.FrameBytes:
+	ticket.Bytes = len(frames) - start
+	if length := ticket.Bytes - wire.HeaderBytes; length > wire.FrameBytes {
 		return &OversizedError{length}
-	case length >= largeBytes:
-		c.queueLarge(ticket, slices.Clone(frames[start:]))
+	}
+	if ticket.Bytes >= largeBytes {
+		c.largeFrames = append(c.largeFrames, slices.Clone(frames[start:]))
 		frames = frames[:start]
-	case request.Tag() == wire.RequestGetRange:
-		c.loads[ticket.id] = &load{}
 	}
 	c.frames = frames
 	return nil
-}
-
-// queueLarge needs the mutex.
-func (c *Conn) queueLarge(ticket Ticket, frame []byte) {
-	c.loads[ticket.id] = &load{sentBytes: len(frame)}
-	c.largeFrames = append(c.largeFrames, largeFrame{bytes: frame, load: c.loads[ticket.id]})
 }
 
 // Forget stops waiting for a request. It returns false if that is too late, because the answer is on its way to the channel.
 func (c *Conn) Forget(ticket Ticket) bool {
 	c.mutex.Lock()
 	defer c.mutex.Unlock()
-	if heard := c.heard.Load(); ticket.heard == heard && (c.unanswered.heard != heard || c.unanswered.SentAt.IsZero()) {
+	if heard := c.socket.heard.Load(); ticket.heard == heard && (c.unanswered.heard != heard || c.unanswered.SentAt.IsZero()) {
 		c.unanswered = ticket
 	}
-	if c.waiting[ticket.id] == nil {
+	request := c.waiting[ticket.id]
+	if request.answers == nil {
 		return false
 	}
-	c.waiting[ticket.id] = nil
+	request.answers = nil
+	c.waiting[ticket.id] = request
 	c.closeIfRetired()
 	return true
 }
 
-// IsSilent reports whether nothing has arrived for [Silence] since a forgotten request was sent. That need not be the caller's own
-// request, so callers with short deadlines detect a frozen node too. A connection that is sending a large request is not silent.
+// IsSilent reports whether nothing has arrived since a forgotten request was sent, and its [Progress] does not explain that. It need not
+// be the caller's own request, so callers with short deadlines detect a frozen node too.
 func (c *Conn) IsSilent() bool {
-	if c.mayBeSending() {
-		return false
-	}
 	c.mutex.Lock()
 	defer c.mutex.Unlock()
-	return !c.unanswered.SentAt.IsZero() && c.unanswered.heard == c.heard.Load() && time.Since(c.unanswered.SentAt) >= Silence
+	if c.unanswered.SentAt.IsZero() || c.unanswered.heard != c.socket.heard.Load() {
+		return false
+	}
+	progress := c.progress(&c.unanswered)
+	return time.Since(progress.MovedAt) >= progress.Pause
 }
 
 // Retire closes the connection once no caller waits for an answer.
@@ -211,8 +212,8 @@ func (c *Conn) closeIfRetired() {
 	if !c.isRetired {
 		return
 	}
-	for _, answers := range c.waiting {
-		if answers != nil {
+	for _, request := range c.waiting {
+		if request.answers != nil {
 			return
 		}
 	}
@@ -234,9 +235,9 @@ func (c *Conn) close() {
 	close(c.ended)
 	// Closing the TLS stream would write an alert, and so wait for a node that does not read.
 	c.socket.Close()
-	for _, answers := range c.waiting {
-		if answers != nil {
-			answers <- Answer{Conn: c}
+	for _, request := range c.waiting {
+		if request.answers != nil {
+			request.answers <- Answer{Conn: c}
 		}
 	}
 	c.waiting, c.frames, c.largeFrames = nil, nil, nil

@@ -12,7 +12,8 @@ import (
 
 func TestAConnectionThatSendsAPieceIsSilentOnlyOnceItStalls(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		socket, node := net.Pipe()
+		pipe, node := net.Pipe()
+		socket := newMeteredSocket(pipe)
 		conn, answers := newConn(socket, socket, &wire.WelcomeGreeting{}), make(chan Answer, 2)
 		go conn.Serve(t.Context())
 		send := func(request wire.Request) Ticket {
@@ -29,6 +30,31 @@ func TestAConnectionThatSendsAPieceIsSilentOnlyOnceItStalls(t *testing.T) {
 			}
 		}
 		if time.Sleep(10 * time.Second); !conn.IsSilent() {
+			t.Error("the stalled connection does not count as silent")
+		}
+	})
+}
+
+func TestMediumRequestsThatLeaveSlowlyAreNoSilence(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		const requests, size = 8, 200 << 10
+		pipe, node := net.Pipe()
+		socket := newMeteredSocket(pipe)
+		conn, answers := newConn(socket, socket, &wire.WelcomeGreeting{}), make(chan Answer, requests)
+		go conn.Serve(t.Context())
+		var last Ticket
+		for range requests {
+			conn.TryReserve()
+			last = must(conn.Send(&wire.PutRequest{Value: make([]byte, size), Replaces: &wire.RevisionReplaces{}}, answers, time.Now()))
+		}
+		conn.Forget(last)
+		for step := range requests - 1 {
+			must(io.CopyN(io.Discard, node, size))
+			if time.Sleep(time.Second); conn.IsSilent() {
+				t.Fatalf("the connection counts as silent in second %d", step)
+			}
+		}
+		if time.Sleep(longestPause); !conn.IsSilent() {
 			t.Error("the stalled connection does not count as silent")
 		}
 	})

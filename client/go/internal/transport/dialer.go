@@ -14,10 +14,12 @@ import (
 )
 
 const (
-	// ConnectPatience limits the handshake and the greeting. It is short, because other nodes can coordinate too.
-	ConnectPatience = 2 * time.Second
+	// greetingPatience limits the handshake and the greeting, which take up to three round trips. A node waits as long for them.
+	greetingPatience = 5 * time.Second
 	// dialPatience also covers the lookup of a name. A resolver waits five seconds for each name server that is down.
 	dialPatience = 12 * time.Second
+	// longestRoundTrip allows for a satellite. A slower greeting was delayed by its node, and says nothing about the link.
+	longestRoundTrip = time.Second
 	// portAdvice names both causes, because a port forward to a stopped node accepts a connection and then closes it.
 	portAdvice = "check that the node is running and that this is its client port"
 )
@@ -72,10 +74,10 @@ func (d Dialer) dial(ctx context.Context, endpoint Endpoint, isPlain bool) (*Con
 		socket.Close()
 		return nil, errNotLoopback
 	}
-	ctx, cancel := context.WithTimeout(ctx, ConnectPatience)
+	ctx, cancel := context.WithTimeout(ctx, greetingPatience)
 	defer cancel()
 	stop := context.AfterFunc(ctx, func() { socket.Close() })
-	conn, err := d.open(socket, endpoint.Node, isPlain)
+	conn, err := d.open(newMeteredSocket(socket), endpoint.Node, isPlain)
 	if !stop() {
 		conn, err = nil, errors.New("no greeting arrived in time")
 	}
@@ -85,8 +87,8 @@ func (d Dialer) dial(ctx context.Context, endpoint Endpoint, isPlain bool) (*Con
 	return conn, err
 }
 
-func (d Dialer) open(socket net.Conn, node wire.NodeID, isPlain bool) (*Conn, error) {
-	stream := socket
+func (d Dialer) open(socket *meteredSocket, node wire.NodeID, isPlain bool) (*Conn, error) {
+	var stream net.Conn = socket
 	if !isPlain {
 		secure := tls.Client(socket, d.Identity.config(&node))
 		if err := secure.Handshake(); isForeignProtocol(err) {
@@ -96,12 +98,15 @@ func (d Dialer) open(socket net.Conn, node wire.NodeID, isPlain bool) (*Conn, er
 		}
 		stream = secure
 	}
+	greetedAt := time.Now()
 	welcome, err := d.greet(stream)
 	switch {
 	case err == nil && node != wire.NodeID{} && welcome.Node != node:
 		return nil, fmt.Errorf("another node answered: %s", welcome.Node)
 	case err == nil:
-		return newConn(socket, stream, welcome), nil
+		conn := newConn(socket, stream, welcome)
+		conn.RoundTrip = min(time.Since(greetedAt), longestRoundTrip)
+		return conn, nil
 	case isPlain && (isForeignProtocol(err) || errors.Is(err, wire.ErrMalformed)):
 		hint := "if the node uses TLS, set " + caSetting + "; otherwise " + portAdvice
 		if d.Identity != nil {

@@ -1,107 +1,152 @@
 package transport
 
 import (
+	"net"
 	"sync/atomic"
 	"time"
 )
 
+// A request waits for the link, and not for its node, while bytes move: those up to its own end on the way out, or any on the way in.
+// The longer they have moved, the slower the link is, and the longer they may pause.
 const (
-	// largeBytes is the size from which a frame may take a slow link longer than the delay of a hedge. It takes a second at 2 Mbit/s.
+	// pauseFactor is the ratio of the tolerated pause to the time for which the bytes have moved. TCP doubles its pause after each loss.
+	pauseFactor = 4
+	// longestPause bounds the wait for a node that freezes in the middle of a transfer.
+	longestPause = 5 * time.Second
+	// largeBytes is the size from which a request takes a second at 2 Mbit/s.
 	largeBytes = 256 << 10
-	// Written bytes may wait in buffers, where the client sees no progress. They get the time of a link with 4 Mbit/s, up to a limit.
+	// bufferTimePerByte is the pace of a link with 4 Mbit/s. Large requests get that time unseen, because a tunnel may buffer them whole.
 	bufferTimePerByte = 2 * time.Microsecond
-	longestBufferTime = 5 * time.Second
 )
 
-// progress tells a slow link from a frozen node. Its times count from openedAt.
-type progress struct {
-	openedAt time.Time
-	// heardAt is when bytes last arrived, and wroteAt when bytes of a large request were last written.
-	heardAt, wroteAt atomic.Int64
-	// isInLargeAnswer is set while the bytes of a large answer arrive.
-	isInLargeAnswer atomic.Bool
-	// loads has the unanswered requests that are large or fetch a range. The connection's mutex guards it.
-	loads map[uint64]*load
-	// sampleID is a request that recently got a large answer, at sampleAnsweredAt. Small requests with an id below overtakenBelow are
-	// held up in the node, and not on the link. The connection's mutex guards all three.
+// A Ticket identifies a request that was sent, and tracks its progress.
+type Ticket struct {
+	SentAt time.Time
+	// Bytes is the size of the request.
+	Bytes int
+	id    uint64
+	heard uint64
+	// end is the request's end among all bytes of the connection. Of these, delivered are known to have reached the node.
+	end, delivered int64
+	// deliveredAt is when that number was last seen to grow. It is zero for a request that had arrived before the first look.
+	deliveredAt time.Time
+}
+
+// Progress is what the connection shows of an unanswered request.
+type Progress struct {
+	// MovedAt is when its bytes last moved, or else when it was sent.
+	MovedAt time.Time
+	// Pause is how long after that a slow link still explains the delay.
+	Pause time.Duration
+	// IsOvertaken says that the node has answered much later requests. Frames keep their order, so the node has delayed this one.
+	IsOvertaken bool
+	// IsInAnswer says that a part of some answer has arrived.
+	IsInAnswer bool
+}
+
+// traffic counts the bytes of a connection's requests. The connection's mutex guards the fields that are not atomic.
+type traffic struct {
+	queued, answered int64
+	written          atomic.Int64
+	// unansweredLarge is the size of the large requests without an answer, and unansweredRanges the number of such ranges.
+	unansweredLarge, unansweredRanges int
+	isInAnswer                        atomic.Bool
+	// sampleID is a request that was answered recently, at sampleAnsweredAt. The requests with an id below overtakenBelow are overtaken.
 	sampleID, overtakenBelow uint64
 	sampleAnsweredAt         time.Time
 }
 
-// A load is a request that is known to move many bytes.
-type load struct {
-	// sentBytes is 0 for a range, whose bytes are in its answer.
-	sentBytes int
-	// writtenAt is 0 until the request's last byte is written.
-	writtenAt atomic.Int64
+func (t *traffic) noteRequest(request pending) {
+	t.queued += int64(request.bytes)
+	t.countUnanswered(request, 1)
 }
 
-// A largeFrame waits in a queue of its own, so that small requests overtake it.
-type largeFrame struct {
-	bytes []byte
-	load  *load
-}
-
-func (p *progress) now() int64 { return int64(time.Since(p.openedAt)) }
-
-// NoteAnswer records an answer, by which earlier requests may be overtaken. Only a large one can hide that they are stuck.
-func (c *Conn) NoteAnswer(ticket Ticket, body []byte) {
-	if len(body) < largeBytes {
-		return
-	}
-	c.mutex.Lock()
-	defer c.mutex.Unlock()
-	if ticket.SentAt.Sub(c.sampleAnsweredAt) >= Silence {
+func (t *traffic) noteAnswer(id uint64, request pending) {
+	t.answered += int64(request.bytes)
+	t.countUnanswered(request, -1)
+	if request.sentAt.Sub(t.sampleAnsweredAt) >= Silence {
 		// The node has had the requests before the sample for that long, and their answers would have come before this one.
-		c.overtakenBelow, c.sampleID, c.sampleAnsweredAt = c.sampleID, ticket.id, time.Now()
+		t.overtakenBelow, t.sampleID, t.sampleAnsweredAt = t.sampleID, id, time.Now()
 	}
 }
 
-// IdleTime returns for how long a request has shown no progress. It returns false if no large frame explains why it is slow.
-//
-// A read that waits behind large answers may well have one itself. That does not follow from the ranges of a download.
-func (c *Conn) IdleTime(ticket Ticket, isRead bool) (idle time.Duration, isLarge bool) {
+func (t *traffic) countUnanswered(request pending, sign int) {
+	if request.bytes >= largeBytes {
+		t.unansweredLarge += sign * request.bytes
+	}
+	if request.isRange {
+		t.unansweredRanges += sign
+	}
+}
+
+// Progress looks at a request that is slow, and updates its ticket. It costs a system call.
+func (c *Conn) Progress(ticket *Ticket) Progress {
 	c.mutex.Lock()
 	defer c.mutex.Unlock()
-	movedAt := c.heardAt.Load()
-	switch own := c.loads[ticket.id]; {
-	case own == nil && (!isRead || !c.isInLargeAnswer.Load() || c.fetchesRange()):
-		return 0, false
-	case own == nil || own.sentBytes == 0:
-		if ticket.id < c.overtakenBelow {
-			return 0, false
-		}
-	case own.writtenAt.Load() == 0:
-		movedAt = max(movedAt, c.wroteAt.Load())
-	default:
-		// The writes of later requests do not count: the buffers of a frozen node take them too.
-		movedAt = max(movedAt, own.writtenAt.Load())
-	}
-	return time.Duration(c.now() - movedAt), true
+	return c.progress(ticket)
 }
 
-// fetchesRange needs the mutex.
-func (c *Conn) fetchesRange() bool {
-	for _, l := range c.loads {
-		if l.sentBytes == 0 {
-			return true
+func (c *Conn) progress(ticket *Ticket) Progress {
+	// Later bytes do not count: the kernel of a frozen node takes them too.
+	delivered := min(c.written.Load()-unacknowledgedBytes(c.socket.Conn), ticket.end)
+	if delivered > ticket.delivered {
+		if delivered < ticket.end || !ticket.deliveredAt.IsZero() {
+			ticket.deliveredAt = time.Now()
 		}
+		ticket.delivered = delivered
 	}
-	return false
+	p := Progress{
+		MovedAt: latest(ticket.SentAt, latest(ticket.deliveredAt, c.socket.heardAt())),
+		// A large request waits in a queue of its own, where small ones pass it.
+		IsOvertaken: ticket.id < c.overtakenBelow && ticket.Bytes < largeBytes,
+		IsInAnswer:  c.isInAnswer.Load(),
+	}
+	buffered := time.Duration(c.unansweredLarge) * bufferTimePerByte
+	p.Pause = min(max(pauseFactor*p.MovedAt.Sub(ticket.SentAt), buffered), longestPause)
+	if p.IsInAnswer {
+		// A node writes each answer at once, so a pause within one is the link's.
+		p.Pause = longestPause
+	}
+	p.Pause = max(p.Pause, Silence) + c.RoundTrip
+	return p
 }
 
-// BufferTime returns how long the unanswered large requests may be on their way without any sign of it.
-func (c *Conn) BufferTime() time.Duration {
+func latest(a, b time.Time) time.Time {
+	if a.After(b) {
+		return a
+	}
+	return b
+}
+
+// FetchesRange reports whether a range of a download is in flight.
+func (c *Conn) FetchesRange() bool {
 	c.mutex.Lock()
 	defer c.mutex.Unlock()
-	var total time.Duration
-	for _, l := range c.loads {
-		total += time.Duration(l.sentBytes) * bufferTimePerByte
-	}
-	return min(total, longestBufferTime)
+	return c.unansweredRanges > 0
 }
 
-// mayBeSending reports whether a large request may still be on its way.
-func (c *Conn) mayBeSending() bool {
-	return time.Duration(c.now()-max(c.heardAt.Load(), c.wroteAt.Load())) < c.BufferTime()
+// A meteredSocket notes when bytes arrive. It is below TLS, which shows them only in records of 16 KiB.
+type meteredSocket struct {
+	net.Conn
+	openedAt time.Time
+	// heard counts the reads that returned bytes, and heardAfter is the time from openedAt to the last of them.
+	heard      atomic.Uint64
+	heardAfter atomic.Int64
+}
+
+func newMeteredSocket(socket net.Conn) *meteredSocket {
+	return &meteredSocket{Conn: socket, openedAt: time.Now()}
+}
+
+func (s *meteredSocket) Read(buffer []byte) (int, error) {
+	count, err := s.Conn.Read(buffer)
+	if count > 0 {
+		s.heard.Add(1)
+		s.heardAfter.Store(int64(time.Since(s.openedAt)))
+	}
+	return count, err
+}
+
+func (s *meteredSocket) heardAt() time.Time {
+	return s.openedAt.Add(time.Duration(s.heardAfter.Load()))
 }

@@ -15,6 +15,8 @@ import (
 const (
 	// readBytes lets one system call read hundreds of small answers.
 	readBytes = 64 << 10
+	// writeBytes is the step in which frames are written, so that the progress of a long write shows.
+	writeBytes = 64 << 10
 	// keptWriteBytes is the largest write buffer that is reused. One long batch must not take memory for good.
 	keptWriteBytes = 2 << 20
 )
@@ -36,10 +38,10 @@ func (c *Conn) writeFrames() {
 		// The callers that are ready to run add their frames first. That saves most system calls, and costs nothing if there are none.
 		runtime.Gosched()
 		frames, large := c.takeFrames(spare)
-		if !c.write(frames) || !c.writeLarge(large) {
+		if !c.write(frames) || !c.write(large) {
 			return
 		}
-		pieces.Recycle(large.bytes)
+		pieces.Recycle(large)
 		if spare = frames[:0]; cap(spare) > keptWriteBytes {
 			spare = nil
 		}
@@ -56,55 +58,31 @@ func (c *Conn) awaitFrames() (isOpen bool) {
 }
 
 // takeFrames takes only one large frame, so that small requests overtake the others.
-func (c *Conn) takeFrames(spare []byte) (frames []byte, large largeFrame) {
+func (c *Conn) takeFrames(spare []byte) (frames, large []byte) {
 	c.mutex.Lock()
 	defer c.mutex.Unlock()
 	frames, c.frames = c.frames, spare
 	if len(c.largeFrames) > 0 {
-		large, c.largeFrames[0] = c.largeFrames[0], largeFrame{}
+		large, c.largeFrames[0] = c.largeFrames[0], nil
 		c.largeFrames = c.largeFrames[1:]
 	}
 	return frames, large
 }
 
 func (c *Conn) write(frames []byte) (ok bool) {
-	if len(frames) == 0 {
-		return true
-	}
-	_, err := c.stream.Write(frames)
-	return err == nil
-}
-
-// writeLarge writes in steps, so that a request that leaves slowly is not taken for silence.
-func (c *Conn) writeLarge(frame largeFrame) (ok bool) {
-	if frame.load == nil {
-		return true
-	}
-	for step := range slices.Chunk(frame.bytes, largeBytes) {
-		if c.wroteAt.Store(c.now()); !c.write(step) {
+	for step := range slices.Chunk(frames, writeBytes) {
+		if _, err := c.stream.Write(step); err != nil {
 			return false
 		}
+		c.written.Add(int64(len(step)))
 	}
-	frame.load.writtenAt.Store(c.now())
 	return true
-}
-
-// A listener counts the reads of a connection, so that an answer that arrives slowly is not taken for silence.
-type listener struct{ conn *Conn }
-
-func (l listener) Read(buffer []byte) (int, error) {
-	count, err := l.conn.stream.Read(buffer)
-	if count > 0 {
-		l.conn.heard.Add(1)
-		l.conn.heardAt.Store(l.conn.now())
-	}
-	return count, err
 }
 
 // readFrames returns when the stream ends or is no longer made of frames.
 func (c *Conn) readFrames() {
 	defer c.Close()
-	source, header := bufio.NewReaderSize(listener{c}, readBytes), make([]byte, wire.HeaderBytes)
+	source, header := bufio.NewReaderSize(c.stream, readBytes), make([]byte, wire.HeaderBytes)
 	for {
 		if _, err := io.ReadFull(source, header); err != nil {
 			return
@@ -114,11 +92,11 @@ func (c *Conn) readFrames() {
 			return
 		}
 		body := newBody(length)
-		c.isInLargeAnswer.Store(length >= largeBytes)
+		c.isInAnswer.Store(length > source.Buffered())
 		if _, err := io.ReadFull(source, body); err != nil {
 			return
 		}
-		c.isInLargeAnswer.Store(false)
+		c.isInAnswer.Store(false)
 		id, err := wire.RequestID(body)
 		if err != nil {
 			return
@@ -140,12 +118,12 @@ func newBody(length int) []byte {
 func (c *Conn) takeWaiting(id uint64) chan<- Answer {
 	c.mutex.Lock()
 	defer c.mutex.Unlock()
-	answers, isKnown := c.waiting[id]
+	request, isKnown := c.waiting[id]
 	if isKnown {
 		delete(c.waiting, id)
-		delete(c.loads, id)
+		c.noteAnswer(id, request)
 		<-c.slots
 		c.closeIfRetired()
 	}
-	return answers
+	return request.answers
 }

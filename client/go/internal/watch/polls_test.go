@@ -1,6 +1,7 @@
 package watch
 
 import (
+	"context"
 	"strconv"
 	"testing"
 )
@@ -21,5 +22,15 @@ func TestNoticesBeyondTheQueueAreLeftToAScan(t *testing.T) {
 	}
 	if f.advanceScans(); f.full == nil || f.full.isAsking {
 		t.Errorf("the scan must wait for room in the queue, but is %+v", f.full)
+	}
+}
+
+func TestTimeoutsReduceTheSingleReadsToOne(t *testing.T) {
+	var r reads
+	for range 2 * mostSingleReads {
+		r.adjustConcurrency(context.DeadlineExceeded)
+	}
+	if r.adjustConcurrency(nil); mostSingleReads-r.withheldReads != 2 {
+		t.Errorf("after one success, %d reads are withheld", r.withheldReads)
 	}
 }

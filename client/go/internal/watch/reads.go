@@ -1,6 +1,8 @@
 package watch
 
 import (
+	"context"
+	"errors"
 	"time"
 
 	"kvorum.internal/kvorum.git/client/go/internal/cluster"
@@ -30,6 +32,8 @@ type reads struct {
 	errors              map[string]error
 
 	batches, batchedKeys, retriedBatches, singleReads int
+	// withheldReads lowers mostSingleReads after timeouts, because the reads may have starved each other on a slow link.
+	withheldReads int
 }
 
 // An outcome is the result of reading one key.
@@ -72,7 +76,7 @@ func (f *Feed) startReads() {
 	for ; len(f.unavailable) > 0 && f.retriedBatches < mostRetriedBatches; f.retriedBatches++ {
 		f.readBatch(takeFirst(&f.unavailable, batchKeys), pollInterval, func() { f.retriedBatches-- })
 	}
-	for ; len(f.failed) > 0 && f.singleReads < mostSingleReads; f.singleReads++ {
+	for ; len(f.failed) > 0 && f.singleReads < mostSingleReads-f.withheldReads; f.singleReads++ {
 		f.readSingle(takeFirst(&f.failed, 1)[0])
 	}
 }
@@ -116,10 +120,20 @@ func (f *Feed) readSingle(key string) {
 		}
 		return func() {
 			f.singleReads--
+			f.adjustConcurrency(result.err)
 			f.check(result.err)
 			f.settle(key, result)
 		}
 	})
+}
+
+// adjustConcurrency allows one read less after each timeout, and one more after each success.
+func (r *reads) adjustConcurrency(err error) {
+	if err == nil {
+		r.withheldReads = max(r.withheldReads-1, 0)
+	} else if errors.Is(err, context.DeadlineExceeded) {
+		r.withheldReads = min(r.withheldReads+1, mostSingleReads-1)
+	}
 }
 
 // inline runs in the background. Like ask, it pauses after a failure.

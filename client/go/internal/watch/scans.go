@@ -6,7 +6,6 @@ import (
 	"time"
 
 	"kvorum.internal/kvorum.git/client/go/internal/cluster"
-	"kvorum.internal/kvorum.git/client/go/internal/transport"
 	"kvorum.internal/kvorum.git/client/go/internal/wire"
 )
 
@@ -14,6 +13,8 @@ const (
 	// A pause between two partial scans lasts at least partialPause, and partialPauseFactor times as long as the scan before it.
 	partialPause       = 5 * time.Second
 	partialPauseFactor = 10
+	// positionPatience is how long the first scan waits for the members' first answers.
+	positionPatience = 2 * time.Second
 )
 
 // scans compare the listed digests with the saved ones after a gap in the notices.
@@ -46,7 +47,7 @@ func (f *Feed) newScan(isPartial bool) *scan {
 
 func (f *Feed) advanceScans() {
 	// A scan that begins before a node's first answer has to be repeated.
-	if f.full == nil && f.hasGap && (f.hasPositions() || time.Since(f.begun) > transport.ConnectPatience) {
+	if f.full == nil && f.hasGap && (f.hasPositions() || time.Since(f.begun) > positionPatience) {
 		f.hasGap, f.full = false, f.newScan(false)
 		// A read from before the gap may return a value that has since been deleted.
 		f.queue(slices.Collect(maps.Keys(f.reading))...)
