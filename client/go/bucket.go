@@ -83,7 +83,8 @@ func (b *Bucket) Upload(ctx context.Context, key string, value io.Reader, option
 func (b *Bucket) store(ctx context.Context, request *wire.PutRequest, value io.Reader, s *settings) (*wire.PutResponse, error) {
 	call := cluster.Call{Timeout: s.timeout}
 	if s.session != nil {
-		if err := s.session.enter(ctx, &call); err != nil {
+		// Each request of an upload has the whole timeout.
+		if _, err := s.session.enter(ctx, b.cluster, &call); err != nil {
 			return nil, err
 		}
 		defer s.session.leave(&call)
@@ -207,7 +208,7 @@ func (b *Bucket) do[T wire.Response](ctx context.Context, request wire.Request, 
 
 func (b *Bucket) call[T wire.Response](ctx context.Context, call *cluster.Call, session *Session) (none T, err error) {
 	if session != nil {
-		if err := session.enter(ctx, call); err != nil {
+		if call.Timeout, err = session.enter(ctx, b.cluster, call); err != nil {
 			return none, err
 		}
 		defer session.leave(call)

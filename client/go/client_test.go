@@ -14,6 +14,7 @@ import (
 	"testing/synctest"
 	"time"
 
+	"kvorum.internal/kvorum.git/client/go/internal/cluster"
 	"kvorum.internal/kvorum.git/client/go/internal/wire"
 )
 
@@ -242,4 +243,15 @@ func TestRetriesThatADeadlineEndsEarlyMatchIt(t *testing.T) {
 	ctx, cancel = context.WithTimeout(t.Context(), 300*time.Millisecond)
 	defer cancel()
 	expectError(t, errorOf(client.Bucket("default").Get(ctx, "k")), context.DeadlineExceeded)
+}
+
+func TestTheWaitForASessionsTurnEndsWithTheTimeoutAndWithClose(t *testing.T) {
+	t.Parallel()
+	client := connect(t)
+	bucket, session := client.Bucket("default"), new(Session)
+	must(session.enter(t.Context(), client.cluster, &cluster.Call{}))
+	_, err := bucket.Put(t.Context(), "k", nil, WithSession(session), WithTimeout(time.Millisecond))
+	expectError(t, err, context.DeadlineExceeded)
+	go client.Close()
+	expectError(t, errorOf(bucket.Get(t.Context(), "k", WithSession(session))), ErrClosed)
 }
