@@ -124,6 +124,15 @@ func TestAFailedUploadIsDiscardedUnlessItWasBeingFinished(t *testing.T) {
 		defer file.Close()
 		return errorOf(bucket.Upload(t.Context(), key, file))
 	})
+	run("cancelled begin", 0, func(relay *relay, bucket *Bucket, key string) error {
+		ctx, cancel := context.WithCancel(t.Context())
+		relay.once(func(e *exchange, _ *wire.BeginUploadRequest) {
+			begun := e.forward()
+			cancel()
+			e.answer(begun)
+		})
+		return errorOf(bucket.Put(ctx, key, content))
+	}, context.Canceled)
 	run("cancelled piece", 1, func(relay *relay, bucket *Bucket, key string) error {
 		ctx, cancel := context.WithCancel(t.Context())
 		relay.once(func(*exchange, *wire.PutPieceRequest) { cancel() })

@@ -142,15 +142,52 @@ func (u *upload) storeInline(ctx context.Context, call cluster.Call) (*wire.PutR
 	return done, err
 }
 
-func (u *upload) run(ctx context.Context) (*wire.PutResponse, error) {
+// begin opens the upload. If it is interrupted, it waits briefly for the id, without which the upload could not be aborted.
+func (u *upload) begin(ctx context.Context) error {
+	if err := u.cluster.Interruption(ctx); err != nil {
+		return err
+	}
+	lingering, cancel := linger(ctx)
+	defer cancel()
 	// It writes the key's record, so the put's quorum applies.
-	begin := &wire.BeginUploadRequest{Bucket: u.put.Bucket, Key: u.put.Key, Options: wire.NewOptions()}
-	begin.Options.W, begin.Options.Strict = u.put.Options.W, u.put.Options.Strict
-	begun, err := u.cluster.Do[*wire.PutResponse](ctx, &cluster.Call{Request: begin, Timeout: u.timeout})
-	if err != nil {
+	request := &wire.BeginUploadRequest{Bucket: u.put.Bucket, Key: u.put.Key, Options: wire.NewOptions()}
+	request.Options.W, request.Options.Strict = u.put.Options.W, u.put.Options.Strict
+	begun, err := u.cluster.Do[*wire.PutResponse](lingering, &cluster.Call{Request: request, Timeout: u.timeout})
+	if err == nil {
+		u.id = begun.Dot.Actor
+	}
+	interruption := u.cluster.Interruption(ctx)
+	if err == nil && interruption != nil {
+		u.cleanUp(ctx, (*wire.AbortUploadRequest)(u.reference()))
+	}
+	return cmp.Or(interruption, err)
+}
+
+// linger returns a context with the same deadline, which outlasts a cancellation by abortPatience.
+func linger(ctx context.Context) (context.Context, context.CancelFunc) {
+	lingering, cancel := context.WithCancel(context.WithoutCancel(ctx))
+	release := func() {}
+	if deadline, ok := ctx.Deadline(); ok {
+		lingering, release = context.WithDeadline(lingering, deadline)
+	}
+	stop := context.AfterFunc(ctx, func() {
+		select {
+		case <-time.After(abortPatience):
+			cancel()
+		case <-lingering.Done():
+		}
+	})
+	return lingering, func() {
+		stop()
+		release()
+		cancel()
+	}
+}
+
+func (u *upload) run(ctx context.Context) (*wire.PutResponse, error) {
+	if err := u.begin(ctx); err != nil {
 		return nil, notStored(u.put, err)
 	}
-	u.id = begun.Dot.Actor
 	parts, err := u.sendParts(ctx)
 	if err != nil {
 		// Discarding is safe only because FinishUpload was never sent.
