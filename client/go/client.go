@@ -123,6 +123,7 @@ func (c Config) resolve() (resolved cluster.Config, origin string, err error) {
 		return resolved, "", err
 	}
 	resolved.Seeds, resolved.Name, resolved.Dialer.Token = found.Endpoints, found.Cluster, new(found.Token)
+	resolved.GrownMembers, resolved.MembersFile = found.Grown.Members, found.Grown.File
 	resolved.Dialer.Identity, err = found.Identity.Load()
 	return resolved, found.Origin, err
 }

@@ -116,7 +116,7 @@ func (a *acquisition) run(ctx context.Context, waits bool) error {
 	for isWaiting := false; ; {
 		err := a.take(ctx)
 		isWaiting = isWaiting || errors.Is(err, ErrLeaseHeld)
-		if err == nil || !waits || !mayPass(err, isWaiting) {
+		if err == nil || !waits || !a.mayPass(ctx, err, isWaiting) {
 			return err
 		}
 		if interruption := a.lease.bucket.cluster.Pause(ctx, leasePoll/2+rand.N(leasePoll)); interruption != nil {
@@ -129,10 +129,14 @@ func (a *acquisition) run(ctx context.Context, waits bool) error {
 }
 
 // mayPass reports whether an acquisition keeps waiting after this error.
-func mayPass(err error, isWaiting bool) bool {
+func (a *acquisition) mayPass(ctx context.Context, err error, isWaiting bool) bool {
 	failure, ok := errors.AsType[*cluster.Failure](err)
 	if !ok {
 		return errors.Is(err, ErrLeaseHeld)
+	}
+	if bucket := a.lease.bucket; isWaiting && cluster.TagOf(err) == wire.ErrorNoSuchBucket {
+		// One node may only have lost its disk.
+		return !bucket.cluster.MajorityLacks(ctx, bucket.name, a.lease.key)
 	}
 	return (failure.Refusal == nil || cluster.IsTransient(failure.Refusal)) && (isWaiting || failure.MaybeApplied)
 }

@@ -217,7 +217,7 @@ func (o *operation) handleUnsent(conn *transport.Conn, err error) {
 		o.last, o.isOver = &Failure{Refusal: refusal, Cause: err}, true
 		return
 	}
-	o.last = unreachable([]error{err})
+	o.last = unreachable([]error{err}, 1)
 	o.scheduleRetry(conn.Welcome.Node, retry{})
 }
 

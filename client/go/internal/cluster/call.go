@@ -39,6 +39,7 @@ type Call struct {
 // Do runs a call whose response has the type T. Its error is a [*Failure].
 func (c *Cluster) Do[T wire.Response](ctx context.Context, call *Call) (T, error) {
 	var none T
+	c.noteRequest()
 	o := c.operations.Get().(*operation)
 	o.begin(ctx, c, call)
 	response, failure := o.run()
@@ -219,7 +220,7 @@ func (o *operation) receive(answer transport.Answer) wire.Response {
 		o.handleRefusal(ended, failed.Error)
 		return nil
 	}
-	if refusal := batchRefusal(response); refusal != nil && !(o.is(write) && o.hasMetOtherRule) {
+	if refusal := batchRefusal(response); refusal != nil && !(o.hasMetOtherRule && needsOtherRule(refusal)) {
 		o.refusedBatch = response
 		o.handleRefusal(ended, refusal)
 		return nil

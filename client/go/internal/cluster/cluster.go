@@ -1,7 +1,7 @@
 // Package cluster is the core of the client: it keeps one connection per node, follows the membership, and retries and hedges requests.
 //
-// The configured endpoints are needed only to connect. The client then tracks the members, even when idle, so it survives the
-// replacement of every node. A request runs in its caller's goroutine, with all its attempts.
+// After connecting, the client tracks the members, even when idle, so it survives the replacement of every node. It asks its seeds again
+// only while its topology is provisional. A request runs in its caller's goroutine, with all its attempts.
 package cluster
 
 import (
@@ -27,6 +27,9 @@ const (
 type Config struct {
 	Seeds  []transport.Endpoint
 	Dialer transport.Dialer
+	// GrownMembers are those that kv has saved in MembersFile, if it has seen a later layout than the first.
+	GrownMembers []wire.NodeID
+	MembersFile  string
 	// Name is the cluster's name. If it is empty, the first node that answers decides it.
 	Name string
 	// Timeout applies to each call that has none of its own.
@@ -36,6 +39,7 @@ type Config struct {
 // A Cluster is the state that all requests of a client share.
 type Cluster struct {
 	config Config
+	seeds  []*seed
 	// security is how members are reached: as the first seed that answered was.
 	security transport.Security
 	// lifetime ends with Close.
@@ -49,10 +53,12 @@ type Cluster struct {
 
 	topology atomic.Pointer[routing.Topology]
 	// newest has the newest layout seen so far. Its members are asked first, because a removed node may report a stale list.
-	newest  atomic.Pointer[routing.Topology]
-	suspect chan struct{}
-	hedging hedging
-	spread  atomic.Uint64
+	newest atomic.Pointer[routing.Topology]
+	// provisionalUntil is the time after which a request causes a refresh. It is nil unless the topology is provisional.
+	provisionalUntil atomic.Pointer[time.Time]
+	suspect          chan struct{}
+	hedging          hedging
+	spread           atomic.Uint64
 	// ranges has an element for each large range in flight.
 	ranges chan struct{}
 	// operations saves a channel, a timer and their garbage for each request. Each client has its own pool, because a timer that was
@@ -72,12 +78,15 @@ func Connect(ctx context.Context, config Config) (*Cluster, error) {
 	c.lifetime, c.end = context.WithCancelCause(context.Background())
 	c.accepting, c.stopAccepting = context.WithCancel(context.Background())
 	c.ranges = make(chan struct{}, mostRanges)
+	for _, endpoint := range config.Seeds {
+		c.seeds = append(c.seeds, &seed{Endpoint: endpoint})
+	}
 	c.operations.New = newOperation
 	c.spread.Store(rand.Uint64N(1024))
 	c.hedging.budget = hedgesSaved * hedgeCost
 	ctx, cancel := context.WithTimeout(ctx, config.Timeout)
 	defer cancel()
-	if failure := c.askSeeds(ctx); failure != nil {
+	if failure := c.bootstrap(ctx); failure != nil {
 		c.Close()
 		return nil, failure
 	}

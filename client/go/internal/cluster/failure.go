@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"slices"
 	"strings"
 
 	"kvorum.internal/kvorum.git/client/go/internal/transport"
@@ -103,19 +104,24 @@ func (f *Failure) OfRetry(operation [16]byte) *Failure {
 	return &doubted
 }
 
-// unreachable combines the reasons why each node could not be used.
-func unreachable(reasons []error) *Failure {
+// unreachable combines the reasons why each node could not be used. Wrong credentials count only if a quorum of the nodes says so,
+// because a node that has lost its disk knows no tokens.
+func unreachable(reasons []error, quorum int) *Failure {
 	failure := &Failure{Cause: ErrUnreachable}
 	var texts []string
+	var denials []wire.Error
 	for _, reason := range reasons {
 		texts = append(texts, reason.Error())
-		refusal := RefusalOf(reason)
-		if refused, ok := errors.AsType[*transport.RefusedError](reason); ok {
-			refusal = refused.Refusal
-		}
-		if refusal != nil && (failure.Refusal == nil || isDenial(refusal)) {
+		if refusal := greetingRefusal(reason); isDenial(refusal) {
+			denials = append(denials, refusal)
+		} else if failure.Refusal == nil {
 			failure.Refusal = refusal
 		}
+	}
+	if index := slices.IndexFunc(denials, IsRevocation); index >= 0 {
+		failure.Refusal = denials[index]
+	} else if len(denials) >= quorum {
+		failure.Refusal = denials[0]
 	}
 	if isDenial(failure.Refusal) {
 		// Waiting does not help, so a caller that retries while the cluster is unreachable must not match this.
@@ -126,7 +132,21 @@ func unreachable(reasons []error) *Failure {
 	return failure
 }
 
-// isDenial reports whether another node would refuse the greeting too.
+// greetingRefusal returns the node's error in the reason why it could not be used, or nil.
+func greetingRefusal(reason error) wire.Error {
+	if refused, ok := errors.AsType[*transport.RefusedError](reason); ok {
+		return refused.Refusal
+	}
+	return RefusalOf(reason)
+}
+
+// IsRevocation reports whether a node knows the credentials as revoked or expired. No other node can know better.
+func IsRevocation(refusal wire.Error) bool {
+	denial, ok := refusal.(*wire.UnauthenticatedError)
+	return ok && (denial.Reason == wire.AccessRefusalRevoked || denial.Reason == wire.AccessRefusalExpired)
+}
+
+// isDenial reports whether a node refuses the client's credentials.
 func isDenial(refusal wire.Error) bool {
 	return refusal != nil && refusal.Tag() == wire.ErrorUnauthenticated
 }

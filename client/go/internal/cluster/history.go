@@ -82,6 +82,13 @@ func (o *operation) handleRefusal(ended flight, told wire.Error) {
 	if o.is(write) && LeavesDoubt(refusal) {
 		o.noteDoubt(node, &Failure{Refusal: refusal, MaybeApplied: true})
 	}
+	if isUnavailable(refusal) {
+		// This node may be cut off, and so have missed the revocation for which the others refuse the client.
+		if revocation := o.cluster.revocation(); revocation != nil {
+			o.last, o.refusedBatch, o.isOver = revocation, nil, true
+			return
+		}
+	}
 	stale, isStale := told.(*wire.StaleOperationError)
 	if next, ok := o.retryAfter(node, refusal); ok {
 		o.scheduleRetry(node, next)
@@ -164,7 +171,7 @@ func (o *operation) verdict(interruption error) (wire.Response, *Failure) {
 		}
 	}
 	// A batch's refusal does not hold if another attempt may have been applied.
-	if o.refusedBatch != nil && interruption == nil && (!o.is(write) || !o.isRetry() && needsOtherRule(failure.Refusal)) {
+	if o.refusedBatch != nil && interruption == nil && (!o.is(write) || !o.isRetry() && mayPassElsewhere(failure.Refusal)) {
 		return o.refusedBatch, nil
 	}
 	if o.is(write) && o.isCallersRetry {

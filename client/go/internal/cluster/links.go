@@ -5,6 +5,8 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"sync"
+	"sync/atomic"
 	"time"
 
 	"kvorum.internal/kvorum.git/client/go/internal/routing"
@@ -116,39 +118,49 @@ func (c *Cluster) open(l *link, member *wire.Node) {
 	endpoint, err := transport.ParseEndpoint(member.ClientAddress)
 	if err == nil {
 		endpoint.Node, endpoint.Security = member.ID, c.security
-		conn, err = c.config.Dialer.Dial(c.lifetime, endpoint)
-	}
-	if err == nil {
-		err = c.adopt(conn, endpoint)
+		conn, err = c.dial(endpoint)
 	}
 	c.mutex.Lock()
 	defer c.mutex.Unlock()
-	if err != nil {
+	if err == nil {
+		c.adopt(conn)
+	} else {
 		l.failure, l.restUntil = err, time.Now().Add(unreachableRest)
 	}
 	close(l.opening)
 	l.opening = nil
 }
 
-// adopt makes a new connection that of its node. It closes it instead if the node has one already, on which requests may be pending.
-func (c *Cluster) adopt(conn *transport.Conn, endpoint transport.Endpoint) error {
-	c.mutex.Lock()
-	defer c.mutex.Unlock()
-	switch {
-	case conn.Welcome.ClusterName != c.config.Name:
-		conn.Close()
-		return fmt.Errorf("%s: a node of the cluster %q answered, not of %q", endpoint.Address(), conn.Welcome.ClusterName, c.config.Name)
-	case c.lifetime.Err() != nil:
-		conn.Close()
-		return ErrClosed
-	case c.links[conn.Welcome.Node].isOpen():
-		conn.Close()
-	default:
-		l := c.link(conn.Welcome.Node)
-		l.conn, l.failure = conn, nil
-		c.tasks.Go(func() { conn.Serve(c.lifetime) })
+// dial opens a connection to a node of the right cluster, and serves it until the client is closed.
+func (c *Cluster) dial(endpoint transport.Endpoint) (*transport.Conn, error) {
+	conn, err := c.config.Dialer.Dial(c.lifetime, endpoint)
+	if err != nil {
+		return nil, err
 	}
-	return nil
+	c.mutex.Lock()
+	c.config.Name = cmp.Or(c.config.Name, conn.Welcome.ClusterName)
+	name := c.config.Name
+	c.mutex.Unlock()
+	if conn.Welcome.ClusterName != name {
+		conn.Close()
+		return nil, fmt.Errorf("%s: a node of the cluster %q answered, not of %q", endpoint.Address(), conn.Welcome.ClusterName, name)
+	}
+	if !c.Go(func() { conn.Serve(c.lifetime) }) {
+		conn.Close()
+		return nil, ErrClosed
+	}
+	return conn, nil
+}
+
+// adopt needs the mutex. It makes a new connection that of its node. It closes it instead if the node is no member, or has one already,
+// on which requests may be pending.
+func (c *Cluster) adopt(conn *transport.Conn) {
+	if node := conn.Welcome.Node; c.member(node) == nil || c.links[node].isOpen() {
+		conn.Close()
+		return
+	}
+	l := c.link(conn.Welcome.Node)
+	l.conn, l.failure = conn, nil
 }
 
 // abandonIfSilent closes a silent connection, which fails its requests over to other nodes.
@@ -182,7 +194,19 @@ func (c *Cluster) firstReachable(ctx context.Context, order []wire.NodeID) (*tra
 			break
 		}
 	}
-	return nil, unreachable(reasons)
+	return nil, unreachable(reasons, c.Topology().Majority())
+}
+
+// revocation returns the failure of a member that has refused the client's credentials as revoked or expired, or nil.
+func (c *Cluster) revocation() *Failure {
+	c.mutex.RLock()
+	defer c.mutex.RUnlock()
+	for _, l := range c.links {
+		if !l.isOpen() && IsRevocation(greetingRefusal(l.failure)) {
+			return unreachable([]error{l.failure}, 1)
+		}
+	}
+	return nil
 }
 
 // checkKnowsOwners refuses a node that has forgotten owners with its disk. It is asked only if its greeting has lacked one.
@@ -204,11 +228,15 @@ func (c *Cluster) checkKnowsOwners(ctx context.Context, conn *transport.Conn) er
 	return nil
 }
 
-// AskNode sends a read to one node, once.
+// AskNode sends a read to one node, once. A node that may have forgotten owners is not asked.
 func (c *Cluster) AskNode[T wire.Response](ctx context.Context, node wire.NodeID, request wire.Request) (response T, err error) {
+	c.noteRequest()
 	conn, err := c.reach(ctx, node, true)
+	if err == nil {
+		err = c.checkKnowsOwners(ctx, conn)
+	}
 	if err != nil {
-		return response, unreachable([]error{err})
+		return response, unreachable([]error{err}, 1)
 	}
 	traits := traitsOf(request)
 	if !conn.Supports(traits.needs) {
@@ -216,6 +244,25 @@ func (c *Cluster) AskNode[T wire.Response](ctx context.Context, node wire.NodeID
 	}
 	traits.options.DeadlineMs = milliseconds(c.config.Timeout)
 	return c.ask[T](ctx, conn, request, c.config.Timeout+answerGrace)
+}
+
+// MajorityLacks reports whether most members say that a bucket does not exist. It asks them by a read of the key.
+func (c *Cluster) MajorityLacks(ctx context.Context, bucket, key string) bool {
+	ctx, cancel := context.WithTimeout(ctx, cutOffPatience)
+	defer cancel()
+	known := c.Topology()
+	var refusals atomic.Int64
+	var asking sync.WaitGroup
+	for _, member := range known.Nodes {
+		asking.Go(func() {
+			request := &wire.GetRequest{Bucket: bucket, Key: key, Options: wire.NewOptions(), AboutOnly: true}
+			if _, err := c.AskNode[wire.Response](ctx, member.ID, request); TagOf(err) == wire.ErrorNoSuchBucket {
+				refusals.Add(1)
+			}
+		})
+	}
+	asking.Wait()
+	return int(refusals.Load()) >= known.Majority()
 }
 
 // ask sends a read over one connection, once. Its patience does not count the round trip, or the time in which bytes are moving.

@@ -2,6 +2,7 @@ package cluster
 
 import (
 	"context"
+	"slices"
 	"time"
 
 	"kvorum.internal/kvorum.git/client/go/internal/routing"
@@ -18,19 +19,30 @@ const (
 	topologyPatience = 500 * time.Millisecond
 	// refreshRetry is the pause after a refresh has failed. An idle client would otherwise miss a short replacement of all nodes.
 	refreshRetry = 5 * time.Second
+	// provisionalAge is the age at which a request causes a refresh of a provisional topology.
+	provisionalAge = time.Second
 )
 
 // follow refreshes the topology until the client is closed.
 func (c *Cluster) follow() {
+	isProvisional := c.isProvisional()
 	for wait := topologyAge; ; {
+		if c.provisionalUntil.Store(nil); isProvisional {
+			c.provisionalUntil.Store(new(time.Now().Add(provisionalAge)))
+		}
 		select {
 		case <-time.After(wait):
 		case <-c.suspect:
 		case <-c.lifetime.Done():
 			return
 		}
-		if wait = topologyAge; !c.refresh(c.lifetime) {
+		isConfirmed := c.refresh(c.lifetime)
+		if wait = topologyAge; !isConfirmed {
 			wait = refreshRetry
+		}
+		isProvisional = !isConfirmed || c.isProvisional()
+		if isProvisional {
+			c.askSeeds()
 		}
 		c.mutex.Lock()
 		close(c.refreshed)
@@ -39,6 +51,20 @@ func (c *Cluster) follow() {
 		if c.Pause(c.lifetime, topologyPause) != nil {
 			return
 		}
+	}
+}
+
+// isProvisional reports whether another node may know better: the topology's node is cut off or outdated, or may have forgotten members.
+func (c *Cluster) isProvisional() bool {
+	known := c.Topology()
+	// In plaintext the unknown seeds are the other ports of kv dev, where another cluster may start.
+	return !known.ReachesMajority() || known.IsOlderThan(c.newest.Load()) || c.security == transport.TLS && c.hasUnknownSeed()
+}
+
+// noteRequest causes a refresh if a provisional topology is due for one.
+func (c *Cluster) noteRequest() {
+	if due := c.provisionalUntil.Load(); due != nil && time.Now().After(*due) && c.provisionalUntil.CompareAndSwap(due, nil) {
+		c.suspectTopology()
 	}
 }
 
@@ -66,11 +92,11 @@ func (c *Cluster) awaitRefresh(ctx context.Context, patience time.Duration) {
 	}
 }
 
-// refresh fetches the topology from any member, or else from the seeds. It accepts an outdated layout only if no member has a current one.
-func (c *Cluster) refresh(ctx context.Context) (ok bool) {
-	newest := c.newest.Load()
+// refresh fetches the topology from the members, and reports whether one has the newest layout.
+func (c *Cluster) refresh(ctx context.Context) (isConfirmed bool) {
+	before, newest := c.Topology(), c.newest.Load()
 	order := newest.Order(wire.NodeID{}, routing.Place{}, c.spread.Add(1))
-	for _, node := range c.Topology().Nodes {
+	for _, node := range before.Nodes {
 		if newest.Node(node.ID) == nil {
 			order = append(order, node.ID)
 		}
@@ -86,16 +112,18 @@ func (c *Cluster) refresh(ctx context.Context) (ok bool) {
 			continue
 		}
 		if !fresh.IsOlderThan(newest) {
-			c.remember(c.preferMajority(ctx, fresh, conn))
+			c.replace(before, c.preferMajority(ctx, fresh, conn))
 			return true
 		}
-		outdated = fresh
+		// A whole cluster goes back to an older layout if it is restored from a backup.
+		if fresh.ReachesMajority() && newest.Node(fresh.Source) != nil && !newest.IsForgottenIn(fresh) {
+			outdated = fresh
+		}
 	}
-	if outdated == nil {
-		return c.askSeeds(ctx) == nil
+	if outdated != nil {
+		c.replace(before, outdated)
 	}
-	c.remember(outdated)
-	return true
+	return false
 }
 
 func (c *Cluster) fetch(ctx context.Context, conn *transport.Conn, patience time.Duration) (*routing.Topology, error) {
@@ -122,7 +150,7 @@ func (c *Cluster) preferMajority(ctx context.Context, known *routing.Topology, s
 	if !isCutOff && source.Supports(wire.FeatureCatalog) {
 		return known
 	}
-	ctx, cancel := context.WithTimeout(ctx, topologyPatience)
+	ctx, cancel := context.WithTimeout(ctx, topologyPatience+seedRoundTrips*source.RoundTrip)
 	defer cancel()
 	for _, node := range known.Nodes {
 		if node.Up == isCutOff || node.ID == source.Welcome.Node || ctx.Err() != nil {
@@ -139,15 +167,37 @@ func (c *Cluster) preferMajority(ctx context.Context, known *routing.Topology, s
 	return known
 }
 
-// remember makes a topology the current one, and retires the connections to former members.
-func (c *Cluster) remember(fresh *routing.Topology) {
+// replace installs the result of a refresh. If the topology has changed meanwhile, as by a seed's answer, it must be an improvement.
+func (c *Cluster) replace(before, fresh *routing.Topology) {
 	c.mutex.Lock()
 	defer c.mutex.Unlock()
-	if newest := c.newest.Load(); newest == nil || !fresh.IsOlderThan(newest) {
-		c.newest.Store(fresh)
-	} else if newest.IsForgottenIn(fresh) {
-		fresh = newest
+	switch {
+	case c.Topology() == before && fresh.IsOlderThan(c.newest.Load()):
+		c.topology.Store(fresh)
+	case c.Topology() == before || c.isImprovedBy(fresh):
+		c.install(fresh)
 	}
+}
+
+// isImprovedBy needs the mutex. It never prefers an older layout, so a removed node that is switched on again cannot capture the client.
+func (c *Cluster) isImprovedBy(fresh *routing.Topology) bool {
+	newest := c.newest.Load()
+	switch {
+	case newest == nil || newest.IsOlderThan(fresh):
+		return true
+	case !fresh.ReachesMajority():
+		return false
+	case newest.SharesMemberWith(fresh):
+		return !fresh.IsOlderThan(newest)
+	}
+	// A restart of kv dev creates another cluster at the same ports.
+	isConnected := slices.ContainsFunc(newest.Nodes, func(node wire.Node) bool { return c.links[node.ID].isOpen() })
+	return c.security == transport.Plain && !(isConnected && newest.ReachesMajority())
+}
+
+// install needs the mutex. It makes a topology the current and newest one, and retires the connections to former members.
+func (c *Cluster) install(fresh *routing.Topology) {
+	c.newest.Store(fresh)
 	c.topology.Store(fresh)
 	for node, l := range c.links {
 		if c.member(node) == nil && l.opening == nil {

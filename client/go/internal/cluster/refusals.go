@@ -102,12 +102,19 @@ func batchRefusal(response wire.Response) wire.Error {
 	case *wire.BatchStateResponse:
 		return sharedRefusal(r.Outcomes, func(failed *wire.FailedStateOutcome) wire.Error { return failed.Error }, isUnavailable)
 	case *wire.BatchPutResponse:
-		return sharedRefusal(r.Outcomes, func(failed *wire.FailedPutOutcome) wire.Error { return failed.Error }, needsOtherRule)
+		return sharedRefusal(r.Outcomes, func(failed *wire.FailedPutOutcome) wire.Error { return failed.Error }, mayPassElsewhere)
 	}
 	return nil
 }
 
-func isUnavailable(refusal wire.Error) bool { return refusal.Tag() == wire.ErrorUnavailable }
+func isUnavailable(refusal wire.Error) bool {
+	return refusal != nil && refusal.Tag() == wire.ErrorUnavailable
+}
+
+// mayPassElsewhere reports whether a write was not applied, for a reason that a node which is cut off would give.
+func mayPassElsewhere(refusal wire.Error) bool {
+	return isUnavailable(Unwrapped(refusal)) || needsOtherRule(refusal)
+}
 
 func sharedRefusal[Outcome, Failed any](outcomes []Outcome, errorOf func(Failed) wire.Error, counts func(wire.Error) bool) wire.Error {
 	var shared wire.Error

@@ -24,6 +24,7 @@ type configFile struct {
 	endpoints []transport.Endpoint
 	// members are the other endpoints that kv has remembered for this file.
 	members   []transport.Endpoint
+	grown     Grown
 	identity  transport.IdentityFiles
 	tokenFile string
 	cluster   string
@@ -57,7 +58,7 @@ func readConfigFile(named string) (*configFile, error) {
 	if err := file.parse(text); err != nil {
 		return nil, fmt.Errorf("%s: %w", file.path, err)
 	}
-	file.members = file.rememberedMembers()
+	file.readMembers()
 	return file, nil
 }
 
@@ -208,24 +209,36 @@ func (f *configFile) covers(endpoints []transport.Endpoint, hasOtherCA bool) boo
 	return true
 }
 
-// rememberedMembers returns the other members that kv has saved for this file, unless its endpoints have changed since.
-func (f *configFile) rememberedMembers() []transport.Endpoint {
+// readMembers reads what kv has saved for this file, unless its endpoints have changed since.
+func (f *configFile) readMembers() {
 	path, err := filepath.EvalSymlinks(f.path)
 	if err != nil || f.identity.CA == "" {
-		return nil
+		return
 	}
-	var saved struct{ Configured, Members []string }
-	if text, err := textfile.Read(path + ".members"); err != nil || toml.Unmarshal([]byte(text), &saved) != nil {
-		return nil
+	path += ".members"
+	var saved struct {
+		Configured, Members []string
+		HasLaterLayout      bool `toml:"has_later_layout"`
+	}
+	if text, err := textfile.Read(path); err != nil || toml.Unmarshal([]byte(text), &saved) != nil {
+		return
 	}
 	configured, _ := transport.ParseEndpoints(strings.Join(saved.Configured, ","))
 	if !slices.Equal(configured, f.endpoints) {
-		return nil
+		return
 	}
 	members, _ := transport.ParseEndpoints(strings.Join(saved.Members, ","))
-	return slices.DeleteFunc(members, func(member transport.Endpoint) bool {
-		return member.Security != transport.TLS || !member.NamesNode() || slices.Contains(configured, member)
-	})
+	for _, member := range members {
+		if member.Security != transport.TLS || !member.NamesNode() {
+			continue
+		}
+		if !slices.Contains(configured, member) {
+			f.members = append(f.members, member)
+		}
+		if saved.HasLaterLayout {
+			f.grown = Grown{File: path, Members: append(f.grown.Members, member.Node)}
+		}
+	}
 }
 
 func (f *configFile) readToken() (string, error) {

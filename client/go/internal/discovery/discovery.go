@@ -15,6 +15,7 @@ import (
 
 	"kvorum.internal/kvorum.git/client/go/internal/textfile"
 	"kvorum.internal/kvorum.git/client/go/internal/transport"
+	"kvorum.internal/kvorum.git/client/go/internal/wire"
 )
 
 const (
@@ -33,6 +34,13 @@ type Settings struct {
 	Identity transport.IdentityFiles
 	Token    string
 	Cluster  string
+	Grown    Grown
+}
+
+// Grown is what kv remembers of a cluster that has changed its first layout. It is empty for any other.
+type Grown struct {
+	File    string
+	Members []wire.NodeID
 }
 
 // Complete fills in what the given settings lack. An empty path means the usual config file, which need not exist.
@@ -54,6 +62,9 @@ func Complete(given Settings, path string) (found Settings, err error) {
 		if found.Endpoints, found.Origin, err = findEndpoints(file); err != nil {
 			return found, err
 		}
+	}
+	if found.Origin != devOrigin {
+		found.Grown = file.grown
 	}
 	completed, anyNode := file.withNodeIDs(found.Endpoints)
 	found.Endpoints = slices.Concat(completed, anyNode)

@@ -208,3 +208,13 @@ func TestAGivenAuthorityKeepsTheFilesRevocationList(t *testing.T) {
 		t.Errorf("the files are %+v", found.Identity)
 	}
 }
+
+func TestMembersOfALaterLayoutAreRememberedForEveryEndpoint(t *testing.T) {
+	for layout, want := range map[string]int{"": 0, "has_later_layout = true": 2} {
+		members := "configured = ['" + listed + "']\nmembers = ['" + listed + "', '" + remembered + "']\n" + layout
+		setUp(t, "db5:5", "", map[string]string{"config.toml": config, "token": token, "config.toml.members": members})
+		if found := expect(t, Settings{}, "", "db5:5", token, "prod"); len(found.Grown.Members) != want {
+			t.Errorf("with %q the members are %v", layout, found.Grown.Members)
+		}
+	}
+}

@@ -13,6 +13,8 @@ import (
 
 // A Topology is the cluster as one node knew it a moment ago. It is never modified.
 type Topology struct {
+	// Source is that node.
+	Source  wire.NodeID
 	Nodes   []wire.Node
 	label   wire.LayoutLabel
 	byID    map[wire.NodeID]*wire.Node
@@ -23,7 +25,8 @@ type Topology struct {
 
 // NewTopology combines a node's answers.
 func NewTopology(told *wire.TopologyResponse, buckets []wire.Bucket) *Topology {
-	t := &Topology{Nodes: told.Nodes, label: told.LayoutName, byID: map[wire.NodeID]*wire.Node{}, buckets: map[string]*wire.Settings{}}
+	t := &Topology{Source: told.Node, Nodes: told.Nodes, label: told.LayoutName}
+	t.byID, t.buckets = map[wire.NodeID]*wire.Node{}, map[string]*wire.Settings{}
 	for index, node := range t.Nodes {
 		t.byID[node.ID] = &t.Nodes[index]
 	}
@@ -113,6 +116,14 @@ func (t *Topology) IsForgottenIn(other *Topology) bool {
 	return other.HasFirstLayout() && !t.HasFirstLayout() && t.HasOwnerOutside(other.ids())
 }
 
+// SharesMemberWith reports whether a node is in both topologies.
+func (t *Topology) SharesMemberWith(other *Topology) bool {
+	return slices.ContainsFunc(t.Nodes, func(node wire.Node) bool { return other.Node(node.ID) != nil })
+}
+
+// Majority returns the smallest number of members that is more than half of them.
+func (t *Topology) Majority() int { return len(t.Nodes)/2 + 1 }
+
 func (t *Topology) ids() []wire.NodeID { return slices.Collect(maps.Keys(t.byID)) }
 
 // ReachesMajority reports whether the node that gave this topology reaches most of the members.
@@ -123,7 +134,7 @@ func (t *Topology) ReachesMajority() bool {
 			up++
 		}
 	}
-	return 2*up > len(t.Nodes)
+	return up >= t.Majority()
 }
 
 // LacksWriteQuorum reports whether some keys of a bucket have neither W owners nor a majority besides the absent nodes.

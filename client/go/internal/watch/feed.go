@@ -113,12 +113,18 @@ func (f *Feed) ask[T wire.Response](request wire.Request) (T, error) {
 	return response, err
 }
 
-// check returns the error, and ends the feed if it is permanent.
+// check returns the error, and ends the feed if it is permanent and one node can tell.
 func (f *Feed) check(err error) error {
-	if f.isPermanent(err) {
+	if f.isPermanent(err) && !needsMajority(err) {
 		f.failure = err
 	}
 	return err
+}
+
+// needsMajority reports whether a node that has lost its disk would give this error by mistake. The polls then decide.
+func needsMajority(err error) bool {
+	tag := cluster.TagOf(err)
+	return tag == wire.ErrorNoSuchBucket || tag == wire.ErrorUnauthenticated && !cluster.IsRevocation(cluster.RefusalOf(err))
 }
 
 func (f *Feed) isPermanent(err error) bool {

@@ -7,6 +7,7 @@ import (
 	"strings"
 	"time"
 
+	"kvorum.internal/kvorum.git/client/go/internal/cluster"
 	"kvorum.internal/kvorum.git/client/go/internal/routing"
 	"kvorum.internal/kvorum.git/client/go/internal/wire"
 )
@@ -100,13 +101,17 @@ func (f *Feed) hasPositions() bool {
 }
 
 // checkPolls ignores failed polls while any succeeds. But a majority of refusals counts, because a node that is cut off still serves
-// a deleted bucket or a revoked token.
+// a deleted bucket. So does a revocation that any member reports.
 func (f *Feed) checkPolls() {
 	var worst error
 	failed, refused := 0, 0
 	for _, node := range f.nodes {
 		if node.err == nil {
 			continue
+		}
+		if cluster.IsRevocation(cluster.RefusalOf(node.err)) {
+			f.failure = node.err
+			return
 		}
 		failed++
 		if f.isPermanent(node.err) {
@@ -115,7 +120,9 @@ func (f *Feed) checkPolls() {
 			worst = node.err
 		}
 	}
-	if f.pollError = nil; 2*refused > len(f.nodes) || failed == len(f.nodes) {
+	if f.pollError = nil; 2*refused > len(f.nodes) {
+		f.failure = worst
+	} else if failed == len(f.nodes) {
 		f.pollError = f.check(worst)
 	}
 }
