@@ -164,7 +164,8 @@ async def a_stuck_request_is_hedged_beside_large_answers(trial: Trial) -> None:
         read.cancel()
 
     await asyncio.gather(read_beside_it(), read_beside_it(), read_beside_it())
-    assert not read.cancelled() and read.done(), "no other owner was asked while 60 later requests were answered"
+    is_answered = read.done() and not read.cancelled()
+    assert is_answered, "no other owner was asked while 60 later requests were answered"
     await read
 
 

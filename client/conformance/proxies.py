@@ -14,11 +14,13 @@ from typing import Any
 import frames
 from clusters import Cluster
 from frames import Frame
+from views import View
 
 import kvorum
 from kvorum.endpoint import ALPN, server_name
 
 _TOPOLOGY = frames.tag("Response", "Topology")
+_WELCOME = frames.tag("Greeting", "Welcome")
 _ENDED = (OSError, asyncio.IncompleteReadError)
 
 
@@ -92,11 +94,15 @@ class Link:
 
     def send(self, choice: str, frame: Frame) -> None:
         """Sends a node's greeting or response to the client."""
-        network = self.proxy.network
+        network, view = self.proxy.network, self.proxy.view
         if choice == "Response" and frame[0] == _TOPOLOGY:
             for node in frames.message(choice, frame)["nodes"]:
                 proxy = network.proxies[frames.struct("Node", node)["name"]]
                 node[frames.position("Node", "client_address")] = network.advertised or proxy.address
+            if view:
+                view.rewrite_topology(frame)
+        if choice == "Greeting" and frame[0] == _WELCOME and view:
+            view.rewrite_welcome(frame)
         self.write(frames.encode(frames.from_later_version(choice, frame) if network.is_later_version else frame))
 
     async def forward(self, request: Frame) -> Frame:
@@ -110,6 +116,11 @@ class Link:
         """Runs until one of the connections ends."""
         hello = await frames.read(from_client)
         self.proxy.greetings += 1
+        if self.proxy.refusal:
+            self.write(frames.encode([frames.tag("Greeting", "Refused"), hello[1], self.proxy.refusal]))
+            # The client closes the connection, so that no reset overtakes the refusal.
+            await from_client.read()
+            return
         self._node.write(frames.encode(hello))
         self.send("Greeting", await frames.read(from_node))
         async with asyncio.TaskGroup() as tasks:
@@ -137,11 +148,18 @@ class Proxy:
     def __init__(self, network: Network, name: str) -> None:
         self.network = network
         self.name = name
+        self.node = network.cluster.node_id(name)
         self.address = ""
+        self.dials = 0
+        """How many clients have completed the handshake."""
         self.greetings = 0
         """How many clients have sent a greeting after the handshake."""
         self.is_down = False
         """It ends every connection before the greeting."""
+        self.refusal: list[Any] | None = None
+        """The error with which it answers every greeting."""
+        self.view: View | None = None
+        """What it tells clients about the cluster, in place of the truth."""
         self.links: set[Link] = set()
         self._tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
         self._tls.set_alpn_protocols([ALPN])
@@ -152,11 +170,26 @@ class Proxy:
     @property
     def endpoint(self) -> str:
         """The endpoint that leads to the node through this proxy."""
-        return f"tls://{self.network.cluster.node_id(self.name).hex()}@{self.address}"
+        return f"tls://{self.node.hex()}@{self.address}"
 
     def present(self, certificate: Path) -> None:
         """Uses another certificate for later connections."""
         self._tls.load_cert_chain(certificate, certificate.with_suffix(".key"))
+
+    def set_down(self, is_down: bool) -> None:
+        """Cuts all connections and refuses new ones, or accepts them again."""
+        self.is_down = is_down
+        if is_down:
+            self._cut_links()
+
+    def refuse_greetings(self, error: list[Any]) -> None:
+        """Cuts all connections, and answers later greetings with this error."""
+        self.is_down, self.refusal = False, error
+        self._cut_links()
+
+    def _cut_links(self) -> None:
+        for link in list(self.links):
+            link.cut()
 
     async def listen(self) -> asyncio.Server:
         """Starts to accept clients."""
@@ -165,13 +198,14 @@ class Proxy:
         return server
 
     async def _accept(self, from_client: asyncio.StreamReader, client: asyncio.StreamWriter) -> None:
+        self.dials += 1
         cluster = self.network.cluster
         # The node must see the same credentials as the proxy.
         if client.get_extra_info("peercert"):
             identity = kvorum.Identity.from_directory(cluster.config.parent)
         else:
             identity = kvorum.Identity(cluster.config.with_name("authority.pem"))
-        port, name = cluster.endpoints[self.name].port, server_name(cluster.node_id(self.name))
+        port, name = cluster.endpoints[self.name].port, server_name(self.node)
         with contextlib.suppress(*_ENDED), contextlib.ExitStack() as stack:
             stack.callback(client.transport.abort)
             from_node, node = await asyncio.open_connection(
@@ -212,12 +246,9 @@ class Network:
             network.set_down(True)
 
     def set_down(self, is_down: bool) -> None:
-        """Cuts all connections and refuses new ones, or accepts them again."""
+        """Takes all proxies down, or brings them back."""
         for proxy in self.proxies.values():
-            proxy.is_down = is_down
-            if is_down:
-                for link in list(proxy.links):
-                    link.cut()
+            proxy.set_down(is_down)
 
     def heal(self) -> None:
         """Passes everything on again, and forgets the requests seen so far."""

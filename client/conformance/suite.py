@@ -14,6 +14,7 @@ import credentials
 import faults
 import features
 import outages
+import stale_nodes
 from adapters import PATIENCE_S, Adapter, eventually
 from clusters import Access, Cluster, dev_cluster
 from proxies import Network
@@ -21,7 +22,7 @@ from trials import Test, Trial, create_buckets
 
 import kvorum.aio
 
-TESTS = [*features.TESTS, *faults.TESTS, *credentials.TESTS]
+TESTS = [*features.TESTS, *faults.TESTS, *stale_nodes.TESTS, *credentials.TESTS]
 
 
 class Report:
