@@ -21,6 +21,7 @@ use tokio::time::timeout;
 
 use crate::call::{Attempts, Call, Outcome, Reply, only};
 use crate::client::Client;
+use crate::connection::NoAnswer;
 use crate::error::{ErrorKind, OperationError};
 use crate::limits;
 use crate::nodes::Destination;
@@ -506,6 +507,8 @@ impl Client {
         let Some(known) = self.topology().node(node).cloned() else {
             return Err(failed(attempts, ErrorKind::NoNode(Vec::new())));
         };
+        // Other requests must reach a node with a new disk too, and may take long on a healthy one.
+        let is_poll = matches!(request, Request::RecentKeys(_));
         let begun = Instant::now();
         let time_left = || self.shared.deadline.saturating_sub(begun.elapsed());
         loop {
@@ -514,6 +517,9 @@ impl Client {
                 Ok(connection) => connection,
                 Err(failure) => return Err(failed(attempts, ErrorKind::NoNode(vec![failure]))),
             };
+            if is_poll && !self.shared.knows_owners(&connection, Purpose::Requests).await {
+                return Err(failed(attempts, ErrorKind::NoNode(Vec::new())));
+            }
             attempts.begin(node);
             let outcome = match connection.ask(&request, time_left()).await {
                 Ok(Response::Error { error }) => Outcome::Answered(node, error),
@@ -523,6 +529,9 @@ impl Client {
                 },
                 Err(no_answer) => Outcome::Silent(node, no_answer),
             };
+            if is_poll && matches!(outcome, Outcome::Silent(_, NoAnswer::Silent)) {
+                self.shared.nodes(Purpose::Requests).abandon(&connection);
+            }
             let is_cut_off = matches!(outcome, Outcome::Silent(..)) && !connection.is_open();
             attempts.failed(outcome);
             if !is_cut_off

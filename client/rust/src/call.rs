@@ -32,7 +32,7 @@ use tokio::time::{Instant, sleep_until, timeout_at};
 use crate::client::{Client, Shared, Topology};
 use crate::connection::{Connection, NoAnswer};
 use crate::endpoint::Endpoint;
-use crate::error::{ConnectError, ErrorKind, OperationError};
+use crate::error::{ConnectError, ErrorKind, OperationError, is_revoked_token};
 use crate::limits;
 use crate::nodes::Destination;
 use crate::retiming::retimed;
@@ -175,7 +175,7 @@ impl Shared {
         let mut in_flight = InFlight::default();
         // When the next attempt begins, if there is to be one.
         let mut next = Some(begun);
-        // The caller gets this reply if no other node does better.
+        // The caller gets this reply if no other node does better. With it, the error of all its items.
         let mut failed_batch = None;
         loop {
             let ended = tokio::select! {
@@ -201,7 +201,7 @@ impl Shared {
                     let failure = batch_failure(&response).or(state.batch_refusal(&response));
                     match (accept(response), failure) {
                         (Some(answer), Some(error)) => {
-                            failed_batch = Some(state.reply(node, answer));
+                            failed_batch = Some((state.reply(node, answer), error.clone()));
                             Outcome::Answered(node, error)
                         }
                         (Some(answer), None) => {
@@ -249,7 +249,7 @@ impl Shared {
         }
     }
 
-    /// Waits until `at`, then connects to the best node that can be reached; `None` when there is none.
+    /// Waits until `at`, then connects to the best node that can be reached; `None` when there is none, or the token is revoked.
     async fn next_connection(
         self: &Arc<Self>,
         state: &mut CallState,
@@ -265,31 +265,38 @@ impl Shared {
         state.is_bucket_known = is_known(&state.call.request, &topology);
         state.can_be_hedged = can_be_hedged(&state.call.request, &topology);
         state.unreachable.clear();
+        state.majority = topology.nodes.len() / 2 + 1;
         let grouped = self
             .preferred
             .or_else(|| self.grouping.as_ref()?.owner(&topology, &state.call.request));
+        // Used only if no other node can be reached.
+        let mut suspect = None;
         for node in state.order(&topology, grouped, self.next_spread()) {
             let Some(node) = topology.node(node) else { continue };
             let reaching = self.reach(node, state.call.purpose, Destination::AnyNode);
-            match timeout_at(state.end, reaching).await {
-                Ok(Ok(connection)) => {
-                    let is_forgotten = topology.is_forgotten_by(&connection);
-                    match timeout_at(state.end, is_forgotten).await.ok()? {
-                        Ok(false) => return Some(connection),
-                        Err(NoAnswer::Silent) => {
-                            self.nodes(state.call.purpose).abandon(&connection)
-                        }
-                        Ok(true) | Err(_) => {}
+            match timeout_at(state.end, reaching).await.ok()? {
+                Ok(connection) => {
+                    let checking = self.knows_owners(&connection, state.call.purpose);
+                    if !timeout_at(state.end, checking).await.ok()? {
+                        continue;
+                    }
+                    if !connection.is_suspect() {
+                        return Some(connection);
+                    }
+                    suspect.get_or_insert(connection);
+                }
+                Err((endpoint, cause)) => {
+                    self.doubt_topology();
+                    let is_final =
+                        matches!(&cause, ConnectError::Refused(error) if is_revoked_token(error));
+                    state.unreachable.push((endpoint, cause));
+                    if is_final {
+                        return None;
                     }
                 }
-                Ok(Err(failure)) => {
-                    self.doubt_topology();
-                    state.unreachable.push(failure);
-                }
-                Err(_) => return None,
             }
         }
-        None
+        suspect
     }
 
     /// Sends an attempt, if there is a connection and time left. Returns when to start the next attempt (a hedge or a retry), if at all.
@@ -319,7 +326,7 @@ impl Shared {
         }
         state.rounds += 1;
         let Some(connection) = connection else {
-            let refusal = refusal(&state.unreachable);
+            let refusal = state.refusal();
             let next =
                 refusal.map_or(WITH_FRESH_TOPOLOGY, |refused| state.attempts.failed(refused));
             return state.pause(next);
@@ -328,7 +335,9 @@ impl Shared {
         let window = window(left, is_last);
         let request = state.request(window);
         state.attempts.begin(connection.node());
-        in_flight.send(connection, request, window, left);
+        let allowance =
+            if is_streamed_read(&request) { limits::SLOW_READ_LONGEST } else { Duration::ZERO };
+        in_flight.send(connection, request, window, left + allowance);
         (!is_last && state.can_be_hedged).then_some(hedge_at)
     }
 }
@@ -351,6 +360,8 @@ struct CallState {
     has_met_other_rule: bool,
     can_be_hedged: bool,
     unreachable: Vec<(Endpoint, ConnectError)>,
+    /// The size of a majority of the members.
+    majority: usize,
 }
 
 impl CallState {
@@ -372,6 +383,7 @@ impl CallState {
             has_met_other_rule: false,
             can_be_hedged: false,
             unreachable: Vec::new(),
+            majority: 1,
         }
     }
 
@@ -446,12 +458,22 @@ impl CallState {
         }
     }
 
-    /// The result if no attempt has succeeded. A batch's refusal does not hold if a later attempt may have been applied.
-    fn give_up<T>(self, failed_batch: Option<Reply<T>>) -> Result<Reply<T>, OperationError> {
-        let is_write = self.call.is_write;
+    /// The result if no attempt has succeeded. The error of a batch's items holds only if the retries have ended with one of its class,
+    /// so not if an attempt may have been applied, or another node has refused the batch for good.
+    fn give_up<T>(
+        self,
+        failed_batch: Option<(Reply<T>, RequestError)>,
+    ) -> Result<Reply<T>, OperationError> {
         let verdict = self.verdict();
-        let is_refused = verdict.refusal().is_some_and(needs_other_rule);
-        failed_batch.filter(|_| !is_write || is_refused).ok_or(verdict)
+        match failed_batch {
+            Some((reply, error))
+                if error.of_attempt().class() == class_of(&verdict.kind)
+                    && !verdict.is_revoked() =>
+            {
+                Ok(reply)
+            }
+            _ => Err(verdict),
+        }
     }
 
     fn fail(&mut self, outcome: Outcome) -> Next {
@@ -503,7 +525,36 @@ impl CallState {
         (self.rounds < self.attempts.most && at < self.end).then_some(at)
     }
 
-    fn verdict(self) -> OperationError {
+    /// A final refusal of the credentials among the connection errors. A node with a new disk calls a valid token wrong, so that needs a
+    /// majority.
+    fn refusal(&self) -> Option<Outcome> {
+        let refusals = self.unreachable.iter().filter_map(|(endpoint, cause)| match cause {
+            ConnectError::Refused(error @ RequestError::Unauthenticated { .. }) => {
+                Some((endpoint.node?, error))
+            }
+            _ => None,
+        });
+        let refusals = Vec::from_iter(refusals);
+        let revoked = refusals.iter().find(|(_, error)| is_revoked_token(error));
+        let (node, error) = *revoked.or(refusals.get(self.majority - 1))?;
+        Some(Outcome::Answered(node, error.clone()))
+    }
+
+    /// Reports a minority's "wrong token" as what it proves: no majority has checked the token. That error is not permanent.
+    fn soften_refusals(&mut self) {
+        if self.refusal().is_some() {
+            return;
+        }
+        let needed = u8::try_from(self.majority).unwrap_or(u8::MAX);
+        for (_, cause) in &mut self.unreachable {
+            if let ConnectError::Refused(error @ RequestError::Unauthenticated { .. }) = cause {
+                *error = RequestError::Unavailable { needed, got: 1, causes: Vec::new() };
+            }
+        }
+    }
+
+    fn verdict(mut self) -> OperationError {
+        self.soften_refusals();
         let attempts = self.attempts.made();
         let is_revoked = self.unreachable.iter().any(|(_, cause)| cause.is_revoked_certificate());
         let kind = match self.attempts.verdict(ErrorKind::NoNode(Vec::new())) {
@@ -540,6 +591,11 @@ fn is_transfer(request: &Request) -> bool {
     )
 }
 
+/// Whether a request is a read of a download or a watch. Many run at once, so their answers may queue on a slow link.
+fn is_streamed_read(request: &Request) -> bool {
+    matches!(request, Request::GetRange(_) | Request::GetState(_) | Request::BatchGetState(_))
+}
+
 /// The share of the remaining time that an attempt gets.
 fn window(left: Duration, is_last: bool) -> Duration {
     if is_last || left <= WHOLE_BELOW { left } else { left / 2 }
@@ -554,16 +610,6 @@ fn backoff(attempt: u32, draw: f64, at_least: Duration) -> Duration {
     at_least + bound.mul_f64(draw.clamp(0.0, 1.0))
 }
 
-/// Finds an authentication failure among the connection errors. It is final, because all nodes would reject the credentials.
-fn refusal(unreachable: &[(Endpoint, ConnectError)]) -> Option<Outcome> {
-    unreachable.iter().find_map(|(endpoint, error)| match error {
-        ConnectError::Refused(error @ RequestError::Unauthenticated { .. }) => {
-            Some(Outcome::Answered(endpoint.node?, error.clone()))
-        }
-        _ => None,
-    })
-}
-
 /// Whether this answers a read, under any merge rule.
 fn is_read(response: &Response) -> bool {
     match response {
@@ -572,12 +618,14 @@ fn is_read(response: &Response) -> bool {
     }
 }
 
-/// The error of a batch of reads in which every key was unavailable. Its node may be cut off, so the batch is retried like a single read.
+/// The error of a batch in which every key was unavailable. Its node may be cut off, so the batch is retried like a single request.
 fn batch_failure(response: &Response) -> Option<RequestError> {
     fn shared<'a>(errors: impl Iterator<Item = Option<&'a RequestError>>) -> Option<RequestError> {
         let mut last = None;
         for error in errors {
-            last = Some(error.filter(|it| matches!(it, RequestError::Unavailable { .. }))?);
+            last = Some(
+                error.filter(|it| matches!(it.of_attempt(), RequestError::Unavailable { .. }))?,
+            );
         }
         last.cloned()
     }
@@ -585,6 +633,10 @@ fn batch_failure(response: &Response) -> Option<RequestError> {
         Response::BatchGet(done) => shared(done.outcomes.iter().map(|outcome| match outcome {
             GetOutcome::Failed { error } => Some(error),
             GetOutcome::Done(_) | GetOutcome::Merged(_) => None,
+        })),
+        Response::BatchPut(done) => shared(done.outcomes.iter().map(|outcome| match outcome {
+            PutOutcome::Failed { error } => Some(error),
+            PutOutcome::Done(_) => None,
         })),
         Response::BatchState(done) => shared(done.outcomes.iter().map(|outcome| match outcome {
             StateOutcome::Failed { error } => Some(error),

@@ -206,22 +206,25 @@ impl Changes {
     /// Whether all nodes have had time for their first answers. An earlier scan would have to be repeated.
     pub fn has_positions(&self) -> bool {
         lock(&self.shared.errors).len() >= self.shared.bucket.client.topology().nodes.len()
-            || self.shared.began.elapsed() > limits::CONNECT_PATIENCE
+            || self.shared.began.elapsed() > limits::CUT_OFF_PATIENCE
     }
 
-    /// Why no node can be polled, or why a majority refuses for good. A node that is cut off still serves a deleted bucket or a revoked token.
+    /// Why no node can be polled, or why the polls are refused for good.
+    ///
+    /// A node that is cut off still serves a deleted bucket, and one with a new disk denies a bucket or a token. So a refusal needs a
+    /// majority, except that of revoked or expired credentials.
     pub fn error(&self) -> Option<OperationError> {
         if !self.has_positions() {
             return None;
         }
         let members = self.shared.bucket.client.topology().nodes.len();
         let polls = lock(&self.shared.errors);
-        let errors = || polls.values().flatten();
-        let refusals = errors().filter(|error| self.is_ended_by(error)).count();
-        if errors().count() < polls.len() && refusals * 2 <= members {
-            return None;
-        }
-        errors().max_by_key(|error| self.is_ended_by(error)).cloned()
+        let (refusals, others): (Vec<_>, Vec<_>) =
+            polls.values().flatten().partition(|error| self.is_ended_by(error));
+        let revoked = refusals.iter().find(|error| error.is_revoked());
+        let refusal = refusals.first().filter(|_| refusals.len() * 2 > members);
+        let outage = others.first().filter(|_| polls.values().all(Option::is_some));
+        revoked.or(refusal).or(outage).copied().cloned()
     }
 
     /// The nodes whose silence may hide changes, if there are any.
@@ -257,8 +260,8 @@ impl Shared {
         let mut checked_silence = None;
         loop {
             let began = Instant::now();
-            let members =
-                Vec::from_iter(self.bucket.client.topology().nodes.iter().map(|it| it.id));
+            let topology = self.bucket.client.shared.topology(false, began).await;
+            let members = Vec::from_iter(topology.nodes.iter().map(|it| it.id));
             lock(&self.queue).set_members(&members);
             for node in members.iter().filter(|node| asked.insert(**node)) {
                 polls.spawn(self.clone().poll(*node));

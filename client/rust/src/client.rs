@@ -2,6 +2,7 @@
 //!
 //! The configured endpoints are needed only to connect. The client then tracks the membership, even when idle, so it survives the
 //! replacement of every node. A removed node may report a stale member list, so the members of the newest layout seen are asked first.
+//! The topology of a node that reaches no majority is provisional: the client asks the other endpoints and members for a better one.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -17,6 +18,7 @@ use kvorum_protocol::message::{
 use kvorum_protocol::{AccessToken, Actor, BucketName, Key, OperationId};
 use kvorum_ring::{ClassId, KeyHash, Layout, NodeId, PartitionId};
 use tokio::sync::{Mutex as AsyncMutex, OwnedMutexGuard, Semaphore};
+use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use crate::bucket::Bucket;
@@ -215,12 +217,35 @@ struct Known {
     topology: Arc<Topology>,
     /// The topology with the newest layout seen so far.
     newest: Arc<Topology>,
+    /// The last topology fetched had no majority, or an outdated layout.
+    is_provisional: bool,
     since: Instant,
     reading: Reading,
-    /// Whether the node's release reports cluster time.
+    /// Whether the node's release has the catalog. Cluster time came with the same release.
     can_report_time: bool,
     /// The transport for all nodes: plaintext if the seed was reached that way, otherwise the seed's explicit scheme, if any.
     transport: Option<Transport>,
+}
+
+impl Known {
+    /// Whether to use this topology instead of one that is in doubt.
+    fn is_preferred_to(&self, doubted: &Known) -> bool {
+        let (own, other) = (&self.topology, &doubted.topology);
+        if other.is_behind(own) {
+            let is_removed = own.node(other.told_by).is_none();
+            return own.reaches_majority() || other.has_first_layout() || is_removed;
+        }
+        let is_upgraded = self.can_report_time && !doubted.can_report_time;
+        let knows_more = !other.reaches_majority() || is_upgraded;
+        !own.is_behind(other) && own.reaches_majority() && knows_more
+    }
+
+    /// Whether this is a restarted `kv dev`: a new cluster in plaintext, at the addresses of `earlier`.
+    fn is_new_dev_cluster(&self, earlier: &Topology) -> bool {
+        self.transport == Some(Transport::Plain)
+            && self.topology.reaches_majority()
+            && self.topology.nodes.iter().all(|node| earlier.node(node.id).is_none())
+    }
 }
 
 impl Client {
@@ -233,10 +258,6 @@ impl Client {
             |purpose| Dialler::new(purpose, config.identity.clone(), config.token.clone());
         let nodes = Nodes::new(dialler(Purpose::Requests), config.cluster, config.in_flight);
         let known = fetch_from(&nodes, &config.endpoints, config.deadline).await?;
-        // The search for a better topology must leave time to use this one.
-        let patience = limits::TOPOLOGY_PATIENCE.min(config.deadline / 4);
-        let known = prefer_grown_cluster(&nodes, &config.endpoints, known, patience).await;
-        let known = prefer_majority(&nodes, known, patience).await;
         let cluster = Some(known.topology.cluster.as_str().into());
         let clock = ClusterClock::new();
         clock.set(known.reading);
@@ -250,7 +271,7 @@ impl Client {
             preferred: config.preferred,
             spare_pieces: Arc::new(Semaphore::new(config.spare_pieces)),
             seeds: config.endpoints,
-            known: Mutex::new(known),
+            known: Mutex::new(known.clone()),
             clock,
             topology_age: config.topology_age,
             refreshing: Arc::default(),
@@ -260,6 +281,11 @@ impl Client {
             is_closed: AtomicBool::new(false),
         };
         let shared = Arc::new(shared);
+        // The search for a better topology must leave time to use this one.
+        let patience = limits::TOPOLOGY_PATIENCE.min(config.deadline / 4);
+        let unknown_seeds = known.topology.unknown_seeds(&shared.seeds);
+        let known = shared.search(known, unknown_seeds, patience).await;
+        shared.remember(shared.prefer_majority(known, patience).await);
         tokio::spawn(follow_members(Arc::downgrade(&shared), config.topology_age));
         Ok(Client { shared })
     }
@@ -368,7 +394,9 @@ impl Shared {
             return self.known().topology;
         }
         let is_doubted = may_refresh && self.doubted.load(Ordering::Relaxed);
-        if (is_doubted || age >= self.topology_age)
+        let is_due =
+            age >= self.topology_age || (known.is_provisional && age >= limits::PROVISIONAL_AGE);
+        if (is_doubted || is_due)
             && let Ok(guard) = Arc::clone(&self.refreshing).try_lock_owned()
         {
             let shared = Arc::clone(self);
@@ -431,8 +459,24 @@ impl Shared {
         connection.unwrap_or(Err(ConnectError::TimedOut)).map_err(|error| (endpoint, error))
     }
 
+    /// Whether a node may serve requests. It must not if it has forgotten owners with its disk.
+    pub(crate) async fn knows_owners(
+        &self,
+        connection: &Arc<Connection>,
+        purpose: Purpose,
+    ) -> bool {
+        if connection.knows_owners() {
+            return true;
+        }
+        let is_forgotten = self.known().topology.is_forgotten_by(connection).await;
+        if is_forgotten == Err(NoAnswer::Silent) {
+            self.nodes(purpose).abandon(connection);
+        }
+        is_forgotten == Ok(false)
+    }
+
     /// Fetches the topology. Concurrent callers share one fetch.
-    async fn refetch(&self) -> Result<(), OpenError> {
+    async fn refetch(self: &Arc<Self>) -> Result<(), OpenError> {
         let begun = Instant::now();
         let guard = Arc::clone(&self.refreshing).lock_owned().await;
         match self.known().since > begun {
@@ -443,7 +487,7 @@ impl Shared {
 
     /// Fetches the topology from any reachable member, or else from the seeds. Accepts an outdated layout only if no member has a current
     /// one. The guard excludes concurrent fetches.
-    async fn fetch_locked(&self, _guard: OwnedMutexGuard<()>) -> Result<(), OpenError> {
+    async fn fetch_locked(self: &Arc<Self>, _guard: OwnedMutexGuard<()>) -> Result<(), OpenError> {
         self.doubted.store(false, Ordering::Relaxed);
         let known = self.known();
         let mut members: Vec<&TopologyNode> = known.newest.nodes.iter().collect();
@@ -452,7 +496,7 @@ impl Shared {
         members.sort_by_key(|node| !node.up);
         let is_other = |node: &&TopologyNode| known.newest.node(node.id).is_none();
         members.extend(known.topology.nodes.iter().filter(is_other));
-        let mut outdated = None;
+        let mut told = None;
         for node in members {
             let Ok(connection) = self.reach(node, Purpose::Requests, Destination::AnyNode).await
             else {
@@ -460,37 +504,101 @@ impl Shared {
             };
             let seed = Endpoint { transport: known.transport, ..Endpoint::unknown() };
             match fetch(&connection, &seed, limits::TOPOLOGY_PATIENCE).await {
-                Ok(fresh) if fresh.topology.is_behind(&known.newest) => outdated = Some(fresh),
+                Ok(fresh) if fresh.topology.is_behind(&known.newest) => told = Some(fresh),
                 Ok(fresh) => {
-                    self.remember(
-                        prefer_majority(&self.nodes, fresh, limits::TOPOLOGY_PATIENCE).await,
-                    );
-                    return Ok(());
+                    told = Some(fresh);
+                    break;
                 }
                 Err(NotFetched { is_silent: true, .. }) => self.nodes.abandon(&connection),
                 Err(_) => {}
             }
         }
-        self.remember(match outdated {
-            Some(outdated) => outdated,
+        let told = match told {
+            Some(told) => told,
             None => fetch_from(&self.nodes, &self.seeds, limits::CONNECT_PATIENCE).await?,
-        });
+        };
+        self.remember(self.prefer_majority(told, limits::TOPOLOGY_PATIENCE).await);
         Ok(())
     }
 
-    /// Switches to this topology and drops the connections to former members.
+    /// A node that is cut off from the majority may have outdated members, addresses and buckets. So this asks the members and seeds that
+    /// it does not reach.
+    ///
+    /// A node from before the catalog does not notice that upgraded members have shut it out. So this then asks those that it reaches.
+    async fn prefer_majority(self: &Arc<Self>, told: Known, patience: Duration) -> Known {
+        let (topology, newest) = (&told.topology, self.known().newest);
+        let endpoint = |node| endpoint_of(node, told.transport);
+        let mut others = Vec::new();
+        if !topology.reaches_majority() {
+            let is_reached = |id| topology.node(id).is_some_and(|node| node.up);
+            let members = topology.nodes.iter().chain(&newest.nodes).filter_map(endpoint);
+            for other in members.chain(self.seeds.iter().cloned()) {
+                if !other.node.is_some_and(is_reached) && !others.contains(&other) {
+                    others.push(other);
+                }
+            }
+        } else if !told.can_report_time {
+            let peers = topology.nodes.iter().filter(|node| node.up && node.id != topology.told_by);
+            others.extend(peers.filter_map(endpoint));
+        }
+        self.search(told, others, patience).await
+    }
+
+    /// A better topology from one of `others`, or else `told`. After `patience` the search continues in the background.
+    async fn search(
+        self: &Arc<Self>,
+        told: Known,
+        others: Vec<Endpoint>,
+        patience: Duration,
+    ) -> Known {
+        let mut finding = Box::pin(Arc::clone(self).find_preferred(told.clone(), others));
+        if let Ok(found) = timeout(patience, &mut finding).await {
+            return found.unwrap_or(told);
+        }
+        let shared = Arc::clone(self);
+        tokio::spawn(async move {
+            if let Some(found) = finding.await {
+                shared.remember(found);
+            }
+        });
+        told
+    }
+
+    /// Asks all of `others` at once, and returns the first topology that is better than `told`.
+    async fn find_preferred(self: Arc<Self>, told: Known, others: Vec<Endpoint>) -> Option<Known> {
+        let mut fetches = JoinSet::new();
+        for other in others {
+            let shared = Arc::clone(&self);
+            fetches.spawn(async move {
+                fetch_from(&shared.nodes, &[other], limits::CUT_OFF_PATIENCE).await
+            });
+        }
+        while let Some(fetched) = fetches.join_next().await {
+            if let Ok(Ok(found)) = fetched
+                && found.is_preferred_to(&told)
+            {
+                return Some(found);
+            }
+        }
+        None
+    }
+
+    /// Switches to this topology, unless the newest one rules it out, and drops the connections to former members.
     fn remember(&self, mut fresh: Known) {
         self.clock.set(fresh.reading);
-        let newest = self.known().newest;
-        if fresh.topology.is_behind(&newest) {
-            if newest.is_forgotten_in(fresh.topology.layout.name().version, &fresh.topology.nodes) {
-                fresh.topology = Arc::clone(&newest);
+        let mut known = self.known.lock().unwrap_or_else(PoisonError::into_inner);
+        if !fresh.is_new_dev_cluster(&known.newest) {
+            fresh.is_provisional |= fresh.topology.is_behind(&known.newest);
+            if known.newest.rules_out(&fresh.topology) {
+                fresh.topology = Arc::clone(&known.newest);
+                fresh.newest = Arc::clone(&known.newest);
+            } else if fresh.topology.is_behind(&known.newest) {
+                fresh.newest = Arc::clone(&known.newest);
             }
-            fresh.newest = newest;
         }
         let listed = fresh.topology.nodes.iter().chain(&fresh.newest.nodes);
         let members: BTreeSet<NodeId> = listed.map(|node| node.id).collect();
-        *self.known.lock().unwrap_or_else(PoisonError::into_inner) = fresh;
+        *known = fresh;
         self.nodes.keep(&members);
         self.bulk.keep(&members);
     }
@@ -553,70 +661,13 @@ async fn fetch_from(
     }
 }
 
-/// Initial members forget the later ones with their disks. So if a node has the first layout, this tries the seeds that it does not know.
-async fn prefer_grown_cluster(
-    nodes: &Nodes,
-    seeds: &[Endpoint],
-    known: Known,
-    patience: Duration,
-) -> Known {
-    if !known.topology.has_first_layout() {
-        return known;
-    }
-    let may_be_unknown = |seed: &&Endpoint| match seed.node {
-        // If it has started a second catalog meanwhile, it lists the others but never learns their layout.
-        Some(node) if known.topology.has_only_first_owner() => node != known.topology.told_by,
-        Some(node) => known.topology.node(node).is_none(),
-        None => seeds.len() > known.topology.nodes.len(),
-    };
-    for seed in seeds.iter().filter(may_be_unknown) {
-        let fetching = fetch_from(nodes, std::slice::from_ref(seed), patience);
-        if let Ok(Ok(other)) = timeout(patience, fetching).await
-            && other.topology.cluster == known.topology.cluster
-            && known.topology.is_behind(&other.topology)
-        {
-            return other;
-        }
-    }
-    known
-}
-
-/// A node that is cut off from the majority may have outdated buckets. So this tries the members that it cannot reach.
-///
-/// A node from before the catalog does not notice that upgraded members have shut it out. So this then tries another member too.
-async fn prefer_majority(nodes: &Nodes, known: Known, patience: Duration) -> Known {
-    let told_by = known.topology.told_by;
-    let is_cut_off = !known.topology.reaches_majority();
-    if !is_cut_off && knows_catalog(nodes, told_by) {
-        return known;
-    }
-    let may_know_better =
-        |node: &&TopologyNode| if is_cut_off { !node.up } else { node.up && node.id != told_by };
-    let others = known.topology.nodes.iter().filter(may_know_better);
-    let others = Vec::from_iter(others.filter_map(|node| endpoint_of(node, known.transport)));
-    let fetching = fetch_from(nodes, &others, patience);
-    match timeout(patience, fetching).await {
-        Ok(Ok(other))
-            if (is_cut_off || knows_catalog(nodes, other.topology.told_by))
-                && other.topology.reaches_majority()
-                && !other.topology.is_behind(&known.topology) =>
-        {
-            other
-        }
-        _ => known,
-    }
-}
-
-fn knows_catalog(nodes: &Nodes, node: NodeId) -> bool {
-    nodes.open_connection(node).is_none_or(|connection| connection.knows(Features::CATALOG))
-}
-
 /// Fetches the topology and the buckets from one node.
 async fn fetch(
     connection: &Connection,
     seed: &Endpoint,
     patience: Duration,
 ) -> Result<Known, NotFetched> {
+    let patience = patience + connection.round_trip();
     let asked = std::time::Instant::now();
     let told = match connection.ask(&Request::Topology(Nothing {}), patience).await {
         Ok(Response::Topology(told)) => told,
@@ -637,10 +688,10 @@ async fn fetch(
         _ => seed.transport,
     };
     let topology = Arc::new(Topology::from_wire(told, buckets)?);
-    // Cluster time came with the same release as the catalog.
     let can_report_time = connection.knows(Features::CATALOG);
     let newest = Arc::clone(&topology);
-    Ok(Known { topology, newest, since: Instant::now(), reading, can_report_time, transport })
+    let (is_provisional, since) = (!topology.reaches_majority(), Instant::now());
+    Ok(Known { topology, newest, is_provisional, since, reading, can_report_time, transport })
 }
 
 fn not_fetched(answer: Result<Response, NoAnswer>) -> NotFetched {
@@ -728,6 +779,27 @@ impl Topology {
         self.has_first_layout() && self.layout.members().len() == 1
     }
 
+    /// Initial members forget the later ones with their disks. So with the first layout, these are the seeds that may know more.
+    fn unknown_seeds(&self, seeds: &[Endpoint]) -> Vec<Endpoint> {
+        let may_be_unknown = |seed: &&Endpoint| match seed.node {
+            _ if !self.has_first_layout() => false,
+            // If it has started a second catalog meanwhile, it lists the others but never learns their layout.
+            Some(node) if self.has_only_first_owner() => node != self.told_by,
+            Some(node) => self.node(node).is_none(),
+            None => seeds.len() > self.nodes.len(),
+        };
+        seeds.iter().filter(may_be_unknown).cloned().collect()
+    }
+
+    /// Whether `other` must not take the place of this topology: its node was removed, or has forgotten owners.
+    fn rules_out(&self, other: &Topology) -> bool {
+        // A node that is declared lost leaves the members before the layout changes. A new member reaches a majority.
+        let is_stale =
+            other.is_behind(self) || (!self.is_behind(other) && !other.reaches_majority());
+        let is_removed = self.node(other.told_by).is_none();
+        is_stale && (is_removed || self.is_forgotten_in(other.layout.name().version, &other.nodes))
+    }
+
     fn has_owner_outside(&self, members: &[NodeId]) -> bool {
         self.layout.members().iter().any(|owner| !members.contains(&owner.id))
     }
@@ -740,8 +812,8 @@ impl Topology {
     }
 
     /// The same for the node of a connection. It is asked only if its greeting has lacked an owner.
-    pub(crate) async fn is_forgotten_by(&self, connection: &Connection) -> Result<bool, NoAnswer> {
-        if connection.knows_owners() || self.has_first_layout() {
+    async fn is_forgotten_by(&self, connection: &Connection) -> Result<bool, NoAnswer> {
+        if self.has_first_layout() {
             return Ok(false);
         }
         if self.has_owner_outside(connection.members()) {

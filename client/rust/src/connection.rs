@@ -62,6 +62,8 @@ pub(crate) struct Connection {
     /// The node was found not to have forgotten any owner. That holds until it restarts.
     knows_owners: AtomicBool,
     transport: Transport,
+    /// How long the greeting took.
+    round_trip: Duration,
     frames: mpsc::Sender<Vec<u8>>,
     pending: Arc<Pending>,
     places: Semaphore,
@@ -92,6 +94,7 @@ impl Connection {
         expected: &Expected,
         in_flight: usize,
     ) -> Result<Connection, ConnectError> {
+        let begun = Instant::now();
         let (welcome, decoder) = greet(&mut stream, hello, expected).await?;
         let pending = Arc::new(Pending::default());
         let (frames, queue) = mpsc::channel(limits::WRITE_QUEUE);
@@ -105,6 +108,7 @@ impl Connection {
             knows_owners: AtomicBool::new(welcome.members.is_empty()),
             members: welcome.members,
             transport,
+            round_trip: begun.elapsed(),
             frames,
             pending,
             places: Semaphore::new(in_flight),
@@ -134,6 +138,17 @@ impl Connection {
 
     pub(crate) fn transport(&self) -> Transport {
         self.transport
+    }
+
+    pub(crate) fn round_trip(&self) -> Duration {
+        self.round_trip
+    }
+
+    /// Whether nothing has arrived for a while after a cancelled request. Its caller did not wait long enough to prove silence.
+    pub(crate) fn is_suspect(&self) -> bool {
+        let given_up = self.pending.table().given_up;
+        given_up.is_some_and(|it| it.reads == self.reads() && it.at.elapsed() >= limits::SILENCE)
+            && !self.is_moving(limits::SILENCE)
     }
 
     /// Counts the reads that returned bytes, including partial responses.
@@ -200,7 +215,7 @@ impl Connection {
             .map_err(NoAnswer::TooLong)?;
         let left = patience.saturating_sub(begun.elapsed());
         match timeout(left, self.frames.send(frame)).await {
-            Ok(Ok(())) => {}
+            Ok(Ok(())) => slot.is_sent = true,
             Ok(Err(_)) | Err(_) => return Err(NoAnswer::NotSent),
         }
         let left = patience.saturating_sub(begun.elapsed());
@@ -357,6 +372,15 @@ struct Table {
     last_id: u64,
     closed: bool,
     slots: BTreeMap<u64, oneshot::Sender<Response>>,
+    given_up: Option<GivenUp>,
+}
+
+/// The first request since a read that was given up without having received a byte.
+#[derive(Debug, Clone, Copy)]
+struct GivenUp {
+    at: Instant,
+    /// [`Connection::reads`] at that time.
+    reads: u64,
 }
 
 /// Receives one response. If the slot is dropped first, the response is discarded.
@@ -365,6 +389,7 @@ struct Slot {
     id: u64,
     /// [`Connection::reads`] when the request began.
     reads_before: u64,
+    is_sent: bool,
     answer: oneshot::Receiver<Response>,
     pending: Arc<Pending>,
 }
@@ -389,7 +414,7 @@ impl Pending {
         let (sender, answer) = oneshot::channel();
         table.slots.insert(id, sender);
         let reads_before = self.reads();
-        Some(Slot { id, reads_before, answer, pending: Arc::clone(self) })
+        Some(Slot { id, reads_before, is_sent: false, answer, pending: Arc::clone(self) })
     }
 
     fn count_read(&self) {
@@ -439,7 +464,12 @@ impl Slot {
 
 impl Drop for Slot {
     fn drop(&mut self) {
-        self.pending.table().slots.remove(&self.id);
+        let (mut table, reads) = (self.pending.table(), self.reads_before);
+        table.slots.remove(&self.id);
+        let is_first = table.given_up.is_none_or(|earlier| earlier.reads != reads);
+        if self.is_sent && self.received_nothing() && is_first {
+            table.given_up = Some(GivenUp { at: Instant::now(), reads });
+        }
     }
 }
 

@@ -6,6 +6,7 @@
 use std::io;
 use std::sync::Arc;
 
+use kvorum_protocol::access::AccessRefusal;
 use kvorum_protocol::codec::{DecodeError, Invalid};
 use kvorum_protocol::frame::FrameError;
 use kvorum_protocol::message::OwnerCause;
@@ -103,6 +104,12 @@ impl ConnectError {
     pub(crate) fn is_revoked_certificate(&self) -> bool {
         matches!(self, ConnectError::OwnCertificate { fault: CertificateFault::Revoked })
     }
+}
+
+/// Whether the access token was revoked or has expired. Any one member's word is final, because no lost disk causes this.
+pub(crate) fn is_revoked_token(error: &RequestError) -> bool {
+    let RequestError::Unauthenticated { reason } = error else { return false };
+    matches!(reason, AccessRefusal::Revoked | AccessRefusal::Expired)
 }
 
 /// A greeting needs other nodes only if its token is unknown, or if the known clocks disagree about its expiry.
@@ -274,6 +281,18 @@ impl OperationError {
         match &self.kind {
             ErrorKind::NoNode(causes) => causes.iter().any(|(_, cause)| refuses_for_good(cause)),
             _ => self.class() == ErrorClass::Usage || self.refusal().is_some_and(is_final),
+        }
+    }
+
+    /// Whether a node has refused the token or certificate as revoked, or the token as expired.
+    pub(crate) fn is_revoked(&self) -> bool {
+        let is_revoked = |cause: &ConnectError| match cause {
+            ConnectError::Refused(error) => is_revoked_token(error),
+            cause => cause.is_revoked_certificate(),
+        };
+        match &self.kind {
+            ErrorKind::NoNode(causes) => causes.iter().any(|(_, cause)| is_revoked(cause)),
+            _ => self.refusal().is_some_and(is_revoked_token),
         }
     }
 

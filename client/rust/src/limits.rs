@@ -28,8 +28,8 @@ pub const READ_BYTES: usize = 16 * 1024;
 /// The read buffer under a TLS connection. rustls alone would make one or more system calls for each record of 16 KiB.
 pub(crate) const TLS_READ_BYTES: usize = 128 * 1024;
 
-/// The connect timeout, including the handshake. Short, because connecting takes milliseconds on a LAN and other nodes can be tried.
-pub const CONNECT_PATIENCE: Duration = Duration::from_secs(2);
+/// The connect timeout, including the handshake. TLS and the greeting need four round trips, each of 700 ms by satellite.
+pub const CONNECT_PATIENCE: Duration = Duration::from_secs(4);
 
 /// The timeout for resolving a host name. By default, glibc waits five seconds for each name server that is down.
 pub const LOOKUP_PATIENCE: Duration = Duration::from_secs(12);
@@ -82,7 +82,7 @@ pub const HEDGE_PERCENT: u32 = 5;
 /// rest allow for several nodes failing together.
 pub const HEDGES_SAVED: u32 = 10;
 
-/// The timeout for fetching the topology from one node, if other nodes remain to be tried.
+/// The timeout for fetching the topology from one node, if other nodes remain to be tried. The round trip is added.
 pub const TOPOLOGY_PATIENCE: Duration = Duration::from_millis(500);
 
 /// The upper bound of the jittered backoff before the first retry.
@@ -104,6 +104,9 @@ pub const FULL_NODES: u32 = 3;
 /// The topology refresh interval. Ownership rarely changes, and stale routing only costs an extra hop.
 pub const TOPOLOGY_AGE: Duration = Duration::from_secs(30);
 
+/// The age at which a request refreshes a provisional or outdated topology. Its node may answer from stale data without any error.
+pub(crate) const PROVISIONAL_AGE: Duration = Duration::from_secs(1);
+
 /// The shortest time between two fetches of the topology, whatever the errors: failures must not add load.
 pub const TOPOLOGY_PAUSE: Duration = Duration::from_millis(200);
 
@@ -116,6 +119,9 @@ pub const GOODBYE_PATIENCE: Duration = Duration::from_millis(500);
 
 /// The interval of keep-alive packets on an idle QUIC connection.
 pub const KEEP_ALIVE: Duration = Duration::from_secs(5);
+
+/// The interval of TCP keep-alive probes. Without them, a NAT or firewall silently drops an idle connection.
+pub(crate) const TCP_KEEP_ALIVE: Duration = Duration::from_secs(15);
 
 /// A QUIC connection is closed after this long without a packet.
 pub const IDLE_TIMEOUT: Duration = Duration::from_secs(15);
@@ -139,6 +145,9 @@ pub const DELETED_BYTES_AT_ONCE: u64 = 8 << 20;
 
 /// Transmission time allowed for a piece on top of its deadline: enough for three at a time at 2 Mbit/s.
 pub const PIECE_ON_THE_WAY: Duration = Duration::from_secs(60);
+
+/// How long a read of a watch or download waits beyond its deadline while its link is busy. A retry would queue behind the answer.
+pub(crate) const SLOW_READ_LONGEST: Duration = Duration::from_secs(600);
 
 /// How long a request of a large transfer is repeated while nodes answer that they are overloaded. After this time holders discard the
 /// unsealed fragments of a part.

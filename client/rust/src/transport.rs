@@ -12,6 +12,7 @@ use kvorum_protocol::AccessToken;
 use kvorum_protocol::message::{Features, Hello};
 use kvorum_ring::NodeId;
 use rustls::pki_types::ServerName;
+use socket2::{SockRef, TcpKeepalive};
 use tokio::io::{AsyncRead, AsyncWrite, BufReader};
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
@@ -141,5 +142,22 @@ async fn connect(address: SocketAddr) -> Result<TcpStream, ConnectError> {
         TcpStream::connect(address).await.map_err(|error| ConnectError::Tcp(error.kind()))?;
     // Frames are written whole, so Nagle's algorithm would only add latency.
     stream.set_nodelay(true).map_err(|error| ConnectError::Tcp(error.kind()))?;
+    let interval = limits::TCP_KEEP_ALIVE;
+    let probes = TcpKeepalive::new().with_time(interval).with_interval(interval);
+    let socket = SockRef::from(&stream);
+    socket.set_tcp_keepalive(&probes).map_err(|error| ConnectError::Tcp(error.kind()))?;
     Ok(stream)
+}
+
+#[cfg(test)]
+mod tests {
+    use socket2::SockRef;
+    use tokio::net::TcpListener;
+
+    #[tokio::test]
+    async fn a_tcp_connection_is_kept_alive() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
+        let stream = super::connect(listener.local_addr().expect("its address")).await;
+        assert!(SockRef::from(&stream.expect("it listens")).keepalive().expect("an option"));
+    }
 }

@@ -193,17 +193,55 @@ async fn a_removed_node_that_returns_does_not_make_the_client_forget_the_members
     tell(&nodes, shape(3, &nodes[NEW]));
     client.refresh_topology().await.expect("fetched");
     // The seed node restarts from an old disk while the current members are unresponsive.
-    tell(&nodes[OLD], shape(2, &nodes[OLD]));
+    tell(&nodes[OLD], Shape { is_cut_off: true, ..shape(2, &nodes[OLD]) });
     nodes[NEW].iter().for_each(|node| node.mute(usize::MAX));
     let version = async || {
         let fetched = client.refresh_topology().await;
         fetched.map_or(0, |topology| topology.layout.name().version)
     };
-    assert_eq!(version().await, 2, "nobody tells better");
+    assert_eq!(version().await, 3, "the removed node is not believed");
+    tell(&nodes[NEW], shape(4, &nodes[NEW]));
     nodes[NEW].iter().for_each(|node| node.mute(0));
     let begun = Instant::now();
-    while version().await != 3 {
+    while version().await != 4 {
         assert!(begun.elapsed() < PATIENCE, "the members are not asked any more");
+    }
+}
+
+#[tokio::test]
+async fn a_restarted_dev_cluster_replaces_one_with_a_later_layout() {
+    let (nodes, client) = before(NEVER).await;
+    tell(&nodes, shape(2, &nodes[NEW]));
+    client.refresh_topology().await.expect("fetched");
+    tell(&nodes[OLD], shape(1, &nodes[OLD]));
+    for node in &nodes[NEW] {
+        node.stop().await;
+    }
+    assert!(OLD.contains(&put(&client, "k".to_owned()).await));
+}
+
+#[tokio::test]
+async fn requests_refresh_a_provisional_topology() {
+    let (nodes, client) = before(NEVER).await;
+    tell(&nodes, Shape { is_cut_off: true, ..shape(1, &nodes[OLD]) });
+    assert!(!client.refresh_topology().await.expect("fetched").reaches_majority());
+    tell(&nodes, shape(1, &nodes[OLD]));
+    let begun = Instant::now();
+    while !client.topology().reaches_majority() {
+        assert!(begun.elapsed() < PATIENCE, "the topology is not refreshed");
+        put(&client, "k".to_owned()).await;
+    }
+}
+
+#[tokio::test]
+async fn requests_that_are_cancelled_early_learn_to_avoid_a_silent_node() {
+    let cluster = Cluster::start(3).await;
+    let client = cluster.client().await;
+    let silent = &cluster.preference(&client, "k")[0];
+    silent.script(std::iter::repeat_n(Reaction::Hang, 10_000));
+    let (begun, before_any_hedge) = (Instant::now(), kvorum_client::limits::SILENCE / 3);
+    while tokio::time::timeout(before_any_hedge, put(&client, "k".to_owned())).await.is_err() {
+        assert!(begun.elapsed() < PATIENCE / 3, "every request goes to the silent node");
     }
 }
 
