@@ -14,7 +14,7 @@ from views import View
 
 import kvorum
 
-_UNAVAILABLE = ("Unavailable", 2, 1, [])
+_UNAVAILABLE: tuple[str, int, int, list[object]] = ("Unavailable", 2, 1, [])
 _UNAUTHENTICATED = frames.tag("Error", "Unauthenticated")
 _WRONG, _REVOKED = frames.tag("AccessRefusal", "Wrong"), frames.tag("AccessRefusal", "Revoked")
 

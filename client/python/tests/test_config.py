@@ -161,8 +161,16 @@ def test_the_members_that_kv_remembers_count_while_the_file_lists_the_same_endpo
     (home / "config.toml").write_text(f'endpoints = ["tls://{ID}@h:1"]\nca = "authority.pem"')
     (home / "config.toml.members").write_text(f'configured = ["{ID}@h:1"]\nmembers = ["{ID}@h:1", "{ID}@h:2"]')
     assert endpoints() == [f"{ID}@h:1", f"{ID}@h:2"]
+    assert not config.find().members.has_later_layout
+    with (home / "config.toml.members").open("a") as members:
+        members.write("\nhas_later_layout = true")
+    monkeypatch.setenv("KVORUM_ENDPOINTS", "named:1")
+    assert endpoints() == ["named:1"]
+    assert config.find().members.has_later_layout, "the check also applies to endpoints from elsewhere"
+    monkeypatch.delenv("KVORUM_ENDPOINTS")
     (home / "config.toml").write_text('endpoints = ["other:1"]\nca = "authority.pem"')
     assert endpoints() == ["other:1"]
+    assert not config.find().members.has_later_layout
 
 
 def test_a_directory_or_a_dangling_link_does_not_lead_to_kv_dev(home: Path) -> None:

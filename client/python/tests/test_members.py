@@ -4,13 +4,14 @@ import asyncio
 import json
 from collections.abc import Awaitable, Callable
 from contextlib import AsyncExitStack
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
 import pytest
 from scripted import BUCKET, Node
 
-from kvorum import aio, cluster, errors, messages
+from kvorum import Endpoint, aio, cluster, config, errors, messages
 from kvorum.routing import Topology
 
 PUT = messages.PutDone(b"context", messages.Dot(1, 1), (), 2, 0, 2)
@@ -139,13 +140,68 @@ def test_a_removed_node_that_returns_does_not_make_the_client_forget_the_members
         await client.refresh_topology()
         # The seed node restarts from an old disk while the current members are unresponsive.
         tell(old, 2, old)
+        for node in old:
+            node.down = [other for other in old if other is not node]
         for node in new:
             node.mute = 1_000
-        assert (await client.refresh_topology()).version == (1, 2), "nobody tells better"
+        assert (await client.refresh_topology()).version == (1, 3), "the removed node is not believed"
+        tell(new, 4, new)
         for node in new:
             node.mute = 0
-        while (await client.refresh_topology()).version != (1, 3):
+        while (await client.refresh_topology()).version != (1, 4):
             await asyncio.sleep(0)
+
+    play(work)
+
+
+def test_a_restarted_dev_cluster_replaces_one_with_a_later_layout() -> None:
+    async def work(old: list[Node], new: list[Node], client: aio.Client) -> None:
+        tell(old + new, 2, new)
+        await client.refresh_topology()
+        tell(old, 1, old)
+        for node in new:
+            node.stop()
+        assert await client.bucket().put(b"k", b"v") == PUT
+
+    play(work)
+
+
+def test_requests_refresh_a_provisional_topology(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(cluster, "TOPOLOGY_AGE_S", 3_600)
+
+    async def work(old: list[Node], _new: list[Node], client: aio.Client) -> None:
+        for node in old:
+            node.down = [other for other in old if other is not node]
+        assert not (await client.refresh_topology()).reaches_majority()
+        for node in old:
+            node.down = []
+        while not client.topology.reaches_majority():
+            await client.bucket().put(b"k", b"v")
+
+    play(work)
+
+
+def test_a_new_client_refuses_a_node_that_has_forgotten_the_remembered_members() -> None:
+    async def work(nodes: list[Node], _new: list[Node], _client: aio.Client) -> None:
+        wiped, *others = nodes
+        tell([wiped], 1, [wiped])
+        tell(others, 2, nodes)
+        saved = tuple(replace(Endpoint.parse(node.endpoint), node=node.id, plain=True) for node in nodes)
+
+        async def members_found(has_later_layout: bool) -> int:
+            core = cluster.Cluster(list(saved), None, "", None, 10)
+            try:
+                await core.connect(config.Members(Path("config.toml.members"), saved, has_later_layout))
+            finally:
+                await core.close()
+            return len(core.topology.nodes)
+
+        assert await members_found(has_later_layout=True) == len(nodes)
+        for node in others:
+            node.stop()
+        assert await members_found(has_later_layout=False) == 1
+        with pytest.raises(errors.ConnectError, match=r"n1 may have lost its data.*delete config\.toml\.members"):
+            await members_found(has_later_layout=True)
 
     play(work)
 

@@ -1,6 +1,7 @@
 """A slow link is told from a node that hangs."""
 
 import asyncio
+import itertools
 from types import SimpleNamespace
 from typing import Any
 
@@ -115,5 +116,32 @@ def test_a_moving_attempt_is_not_hedged(monkeypatch: pytest.MonkeyPatch, is_movi
         async with first.running(), second.running(), await aio.connect(first.endpoint) as client:
             await client.bucket().put(b"k", b"v", deadline=60)
             assert len(first.asked + second.asked) == (1 if is_moving else 2)
+
+    asyncio.run(asyncio.wait_for(main(), 20))
+
+
+def test_a_read_of_a_watch_outlasts_its_deadline_while_the_link_is_busy(monkeypatch: pytest.MonkeyPatch) -> None:
+    state = messages.KeyState(bytes(16), (), None, b"")
+
+    async def main() -> None:
+        may_answer, checks = asyncio.Event(), itertools.count()
+
+        async def answer(_request: Any) -> Any:
+            await may_answer.wait()
+            return state
+
+        def is_moving(_connection: Connection, _tolerated_s: float = 0) -> bool:
+            # The checks are SILENCE_S apart, so the deadline has passed by then.
+            if next(checks) == 5:
+                may_answer.set()
+            return True
+
+        monkeypatch.setattr(Connection, "is_moving", is_moving)
+        node = Node(answer)
+        node.features = messages.FEATURES
+        async with node.running(), await aio.connect(node.endpoint) as client:
+            request = messages.GetState("default", b"k", False, messages.Options(messages.draw_operation()))
+            assert await client._core.call(request, messages.KeyState, 0.5) == state
+            assert len(node.asked) == 1
 
     asyncio.run(asyncio.wait_for(main(), 20))

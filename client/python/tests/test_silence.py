@@ -1,6 +1,7 @@
 """The client abandons a connection only when it receives no bytes at all."""
 
 import asyncio
+import socket
 import time
 from collections.abc import Awaitable, Callable
 from typing import Any
@@ -9,6 +10,7 @@ import pytest
 from scripted import Node
 
 from kvorum import aio, errors, messages
+from kvorum.progress import SILENCE_S
 
 PUT = messages.PutDone(b"context", messages.Dot(1, 1), (), 2, 0, 2)
 GET = messages.GetDone((messages.Version(messages.Dot(1, 1), b"v"),), b"context", True, 2, 0, 2)
@@ -141,3 +143,46 @@ def test_an_answer_that_comes_when_nobody_waits_for_it_any_more_is_dropped() -> 
             assert (node.connections, node.last_on) == (1, 1)
 
     asyncio.run(asyncio.wait_for(main(), 20))
+
+
+def test_requests_that_are_cancelled_early_learn_to_avoid_a_silent_node() -> None:
+    async def hang(_request: Any) -> Any:
+        await asyncio.Event().wait()
+
+    async def answer(_request: Any) -> Any:
+        return GET
+
+    async def main() -> None:
+        silent, other = Node(hang), Node(answer, node=bytes(15) + b"\x02")
+        silent.members = other.members = [silent, other]
+        async with silent.running(), other.running(), await aio.connect(silent.endpoint) as client:
+            answered_in_a_row = 0
+            while answered_in_a_row < 10:
+                try:
+                    await asyncio.wait_for(client.bucket().get(b"k"), SILENCE_S / 3)
+                    answered_in_a_row += 1
+                except TimeoutError:
+                    answered_in_a_row = 0
+
+    asyncio.run(asyncio.wait_for(main(), 20))
+
+
+def test_a_silent_poll_replaces_its_connection() -> None:
+    async def work(node: Node, _client: aio.Client, _bucket: aio.Bucket) -> None:
+        async with await aio.connect(node.endpoint, deadline=DEADLINE_S) as client:
+            request = messages.Get("default", b"hang", messages.Options(messages.draw_operation()))
+            with pytest.raises(errors.ConnectError):
+                await client._core.ask_node(node.id, request, messages.GetDone, is_poll=True)
+            silent = node.last_on
+            assert await client._core.ask_node(node.id, request, messages.GetDone, is_poll=True) == GET
+            assert node.last_on > silent
+
+    play(1, work)
+
+
+def test_an_idle_connection_is_kept_alive() -> None:
+    async def work(node: Node, client: aio.Client, _bucket: aio.Bucket) -> None:
+        connection = await client._core._reach(node.id, insists=True)
+        assert connection._transport.get_extra_info("socket").getsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE)
+
+    play(0, work)

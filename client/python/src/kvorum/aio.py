@@ -135,16 +135,18 @@ async def connect(
     :raises ConnectError: says why each endpoint cannot be used.
     :raises ValueError: for invalid endpoints, variables and files.
     """
-    origin = "the arguments"
+    origin, members = "the arguments", config.Members()
     seeds = [seed for endpoint in endpoints for seed in _endpoints_in(endpoint)]
     if not endpoints:
         found = config.find()
         seeds, origin, cluster = found.endpoints, found.origin, cluster or found.cluster
         identity, token = identity or found.identity, token or found.token
+        members = found.members
     core = Cluster(seeds, identity, bare(token), cluster, deadline)
     try:
-        await core.connect()
+        await core.connect(members)
     except ConnectError as error:
+        await core.close()
         raise ConnectError(f"{error} (endpoints from {origin})", error.refusal) from error.__cause__
     return Client(core)
 

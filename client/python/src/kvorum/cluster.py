@@ -8,6 +8,7 @@ The pieces of large values have their own connections, so that small requests, s
 
 The configured endpoints are needed only to connect. The client then tracks the membership, even when idle, so it survives the
 replacement of every node. A removed node may report a stale member list, so the members of the newest layout seen are asked first.
+The topology of a node that reaches no majority is provisional: the client asks the other endpoints and members for a better one.
 """
 
 import asyncio
@@ -15,13 +16,17 @@ import contextlib
 import os
 import random
 import weakref
+from collections import deque
+from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any, cast
 
 from kvorum import messages
-from kvorum.connection import CONNECT_PATIENCE_S, Connection, Lost, NotSent, Silent
+from kvorum.config import Members
+from kvorum.connection import Connection, Lost, NotSent, Silent
 from kvorum.endpoint import Endpoint, Identity
 from kvorum.errors import (
+    AccessReason,
     AppliedBelowW,
     Argument,
     ClockSkew,
@@ -46,6 +51,7 @@ from kvorum.errors import (
     StaleOperation,
     Stopping,
     TooManyVersions,
+    Unauthenticated,
     Unavailable,
     Uncovered,
 )
@@ -56,13 +62,19 @@ from kvorum.session import Session
 TOPOLOGY_AGE_S = 30.0
 """The age at which the topology is fetched again, whether or not requests are made."""
 
+PROVISIONAL_AGE_S = 1.0
+"""The age at which a request refreshes a provisional or outdated topology. Its node may answer from stale data without any error."""
+
 TOPOLOGY_PAUSE_S = 0.2
 """The shortest time between two fetches of the topology: failures must not add load."""
 
 CUT_OFF_PATIENCE_S = 2.0
 """How long to wait for the answer of a member that may be cut off from the others."""
 TOPOLOGY_PATIENCE_S = 0.5
-"""How long one node may take to send the topology while others could send it."""
+"""How long one node may take to send the topology while others could send it, besides the round trip."""
+
+NEXT_SEED_S = 0.25
+"""The pause before the next seed is tried while others have not answered."""
 
 UNREACHABLE_REST_S = 0.5
 """How long an unreachable or silent node is skipped."""
@@ -87,6 +99,9 @@ HEDGES_SAVED = 10
 
 ON_THE_WAY_S = 60.0
 """Transmission time allowed for bulk data on top of the deadline: enough for three pieces at a time at 2 Mbit/s."""
+
+SLOW_READ_LONGEST_S = 600.0
+"""How long a read of a watch or download waits beyond its deadline while its link is busy. A retry would queue behind the answer."""
 
 THROTTLED_LONGEST_S = 600.0
 """How long a request of a large transfer is repeated while nodes answer that they are overloaded."""
@@ -128,6 +143,9 @@ _BULK = (messages.PutPiece, messages.SealPart, messages.GetRange)
 _TRANSFER_STEPS = (messages.PlacePart, messages.FinishUpload, *_BULK)
 """The steps of a large put or get. A busy cluster slows them down and does not fail them."""
 
+_STREAMED_READS = (messages.GetRange, messages.GetState, messages.BatchGetState)
+"""The reads of downloads and watches. Many run at once, so their answers may queue on a slow link."""
+
 _PLACED = (messages.PutPiece, messages.SealPart)
 """Requests for specific fragment holders. If those fail, the part is placed again instead of retrying."""
 
@@ -152,6 +170,8 @@ class _LoopState:
         self.asking = asyncio.Lock()
         """Held while the topology is fetched."""
         self.learning: asyncio.Task[None] | None = None
+        self.searches: set[asyncio.Task[Topology | None]] = set()
+        """The searches for a better topology that are still running."""
         self.following: asyncio.TimerHandle | None = None
         """The timer that checks the topology's age."""
         self.topology: Topology | None = None
@@ -185,6 +205,8 @@ class Cluster:
         self.bulk_hedging = Hedging(BULK_TIME_ASSUMED_S, SLOW_LINK_PATIENCE_S)
         self._spread = random.randrange(1024)
         self._doubted = False
+        self._is_provisional = False
+        """The last topology fetched had no majority, or an outdated layout."""
         self._loop_states: dict[asyncio.AbstractEventLoop, _LoopState] = {}
 
     def __getstate__(self) -> dict[str, Any]:
@@ -241,55 +263,76 @@ class Cluster:
                 if link.connection is not None:
                     link.connection.retire()
 
-    async def connect(self) -> None:
+    async def connect(self, remembered: Members | None = None) -> None:
         """Fetches the topology from the first seed that gives it.
 
         :raises ConnectError: says why each endpoint cannot be used.
         """
-        failures: list[str] = []
-        refusal: RequestError | None = None
-        has_topology = False
-        for seed in self._seeds:
+        told = await self._first_topology(self._seeds, NEXT_SEED_S, lambda _: True)
+        if remembered is not None:
             try:
-                async with asyncio.timeout(TOPOLOGY_PATIENCE_S if has_topology else None):
-                    connection = await Connection.open(seed, self._identity, self._token)
-            except TimeoutError:
-                continue
-            except ConnectError as error:
-                failures.append(str(error))
-                refusal = refusal or error.refusal
-                continue
-            if self._cluster is not None and connection.cluster != self._cluster:
-                failures.append(f"{seed}: a node of another cluster answered: {connection.cluster}")
-                connection.give_up()
-                continue
-            self._cluster = connection.cluster
-            self._plain = connection.is_plain
-            link = self._link(connection.node)
-            # Keep an open connection, since requests may be pending on it.
-            is_wanted = link.connection is None or not link.connection.is_open
-            if is_wanted:
-                link.connection = connection
-            link.failure = None
-            try:
-                self._remember(await self._fetch(connection, CONNECT_PATIENCE_S))
-                self._remember(await self._prefer_majority(self.topology, connection))
-                has_topology = True
-                # Initial members forget the later ones with their disks. Another seed may know them.
-                if not (self.topology.has_first_layout() and self._has_unknown_seed()):
-                    return
-            except (KvorumError, NotSent, Lost, TimeoutError) as error:
-                failures.append(f"{seed}: cannot fetch the topology: {str(error) or type(error).__name__}")
-            finally:
-                if not is_wanted:
-                    connection.give_up()
-        if has_topology:
-            return
-        causes = "; ".join(failures or ["none was given"])
+                remembered.check_not_forgotten_by(told)
+            except ConnectError:
+                # Without a better topology there is no client, so every seed gets its full time.
+                told = await self._find_preferred(told, self._seeds) or told
+                remembered.check_not_forgotten_by(told)
+        if told.has_first_layout() and self._has_unknown_seed(told):
+            # Initial members forget the later ones with their disks. Another seed may know them.
+            told = await self._search(told, [seed for seed in self._seeds if seed.node != told.told_by])
+        self._remember(await self._prefer_majority(told))
+
+    async def _first_topology(
+        self, endpoints: list[Endpoint], stagger_s: float, is_wanted: Callable[[Topology], bool]
+    ) -> Topology:
+        """The first wanted topology from these endpoints. The next one is asked when one has answered, or after ``stagger_s``."""
+        waiting = deque(endpoints)
+        fetches: set[asyncio.Task[Topology]] = set()
+        failures: list[ConnectError] = []
+        try:
+            while waiting or fetches:
+                if waiting:
+                    fetches.add(asyncio.create_task(self._fetch_at(waiting.popleft())))
+                pause_s = stagger_s if waiting else None
+                ended, _ = await asyncio.wait(fetches, timeout=pause_s, return_when=asyncio.FIRST_COMPLETED)
+                for fetch in ended:
+                    fetches.remove(fetch)
+                    try:
+                        if is_wanted(told := fetch.result()):
+                            return told
+                    except ConnectError as error:
+                        failures.append(error)
+        finally:
+            for fetch in fetches:
+                fetch.cancel()
+            await asyncio.gather(*fetches, return_exceptions=True)
+        refusal = max((error.refusal for error in failures if error.refusal), key=is_revoked, default=None)
+        causes = "; ".join(map(str, failures)) or "none was given"
         raise ConnectError(f"no endpoint leads to a usable cluster: {causes}", refusal)
 
-    def _has_unknown_seed(self) -> bool:
-        nodes = self.topology.nodes
+    async def _fetch_at(self, seed: Endpoint) -> Topology:
+        """Fetches the topology over a new connection, which joins the pool if its node has none."""
+        connection = await Connection.open(seed, self._identity, self._token)
+        if self._cluster is not None and connection.cluster != self._cluster:
+            connection.give_up()
+            raise ConnectError(f"{seed}: a node of another cluster answered: {connection.cluster}")
+        self._cluster = connection.cluster
+        self._plain = connection.is_plain
+        link = self._link(connection.node)
+        # Keep an open connection, since requests may be pending on it.
+        is_wanted = link.connection is None or not link.connection.is_open
+        if is_wanted:
+            link.connection = connection
+        link.failure = None
+        try:
+            return await self._fetch(connection, CUT_OFF_PATIENCE_S)
+        except (KvorumError, NotSent, Lost, TimeoutError) as error:
+            raise ConnectError(f"{seed}: cannot fetch the topology: {str(error) or type(error).__name__}") from error
+        finally:
+            if not is_wanted:
+                connection.give_up()
+
+    def _has_unknown_seed(self, told: Topology) -> bool:
+        nodes = told.nodes
         return len(self._seeds) > len(nodes) or any(seed.node and seed.node not in nodes for seed in self._seeds)
 
     @property
@@ -315,7 +358,7 @@ class Cluster:
                 try:
                     fresh = await self._fetch(connection, TOPOLOGY_PATIENCE_S)
                     if fresh.version >= newest.version:
-                        self._remember(await self._prefer_majority(fresh, connection))
+                        self._remember(await self._prefer_majority(fresh))
                         return self.topology
                     outdated = fresh
                 except Silent:
@@ -325,7 +368,7 @@ class Cluster:
             if outdated is None:
                 await self.connect()
             else:
-                self._remember(outdated)
+                self._remember(await self._prefer_majority(outdated))
             return self.topology
 
     async def call[T](
@@ -345,12 +388,16 @@ class Cluster:
         given = self.deadline_s if deadline_s is None else deadline_s
         return _Operation(self, request, min(given, messages.DEADLINE_MAX_MS / 1000), session)
 
-    async def ask_node[T](self, node: bytes, request: messages.Request, kind: type[T]) -> T:
-        """Asks this node, once."""
+    async def ask_node[T](self, node: bytes, request: messages.Request, kind: type[T], is_poll: bool = False) -> T:
+        """Asks this node, once. A poll of a watch skips a node that has forgotten owners, and replaces a silent connection."""
         connection = await self._reach(node, insists=True)
+        if is_poll:
+            await self._check_knows_members(connection)
         try:
             answer = await connection.ask(request, self.deadline_s)
         except (NotSent, Lost, TimeoutError) as error:
+            if is_poll and isinstance(error, Silent):
+                self.abandon(connection)
             raise ConnectError(f"{node.hex()}: no answer") from error
         if isinstance(answer, messages.Failed):
             raise answer.error
@@ -366,6 +413,8 @@ class Cluster:
             home.following.cancel()
         if home.learning is not None:
             home.learning.cancel()
+        for search in home.searches:
+            search.cancel()
         for link in home.links.values():
             if link.opening is not None:
                 link.opening.cancel()
@@ -378,11 +427,12 @@ class Cluster:
         """
         age = _now() - self._fetched_at
         may_refresh = age >= TOPOLOGY_PAUSE_S
+        is_due = age >= TOPOLOGY_AGE_S or (self._is_provisional and age >= PROVISIONAL_AGE_S)
         if wanted and may_refresh:
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(max(end - _now(), 0)):
                     await self._try_refresh()
-        elif (age >= TOPOLOGY_AGE_S or (self._doubted and may_refresh)) and not self.home.asking.locked():
+        elif (is_due or (self._doubted and may_refresh)) and not self.home.asking.locked():
             self.home.learning = asyncio.create_task(self._try_refresh())
         return self.topology
 
@@ -393,49 +443,77 @@ class Cluster:
             await self.refresh()
 
     async def _fetch(self, connection: Connection, patience_s: float) -> Topology:
+        patience_s += connection.round_trip_s
         told = await connection.ask(messages.GetTopology(), patience_s)
         # Routing needs no majority, because a stale list costs only a hop.
         local = messages.LocalList(messages.CatalogList.BUCKETS)
-        listed = await connection.ask(local if connection.supports(local) else messages.ListBuckets(), patience_s)
+        has_catalog = connection.supports(local)
+        listed = await connection.ask(local if has_catalog else messages.ListBuckets(), patience_s)
         for answer in (told, listed):
             if isinstance(answer, messages.Failed):
                 raise answer.error
         if not isinstance(told, messages.TopologyDone) or not isinstance(listed, messages.Buckets):
             raise ProtocolError("no topology")
-        return Topology(told, listed.buckets)
+        return Topology(told, listed.buckets, has_catalog)
 
-    async def _prefer_majority(self, known: Topology, told_by: Connection) -> Topology:
-        """A node that is cut off from the majority may have outdated buckets. So this asks the members that it cannot reach.
+    async def _prefer_majority(self, known: Topology) -> Topology:
+        """A node that is cut off from the majority may have outdated members, addresses and buckets. So this asks the members and
+        seeds that it does not reach.
 
         A node from before the catalog does not notice that upgraded members have shut it out. So this then asks one of those.
         """
-        local = messages.LocalList(messages.CatalogList.BUCKETS)
-        is_cut_off = not known.reaches_majority()
-        if is_cut_off:
-            others = [node.id for node in known.nodes.values() if not node.up]
-        elif not told_by.supports(local):
-            others = [node.id for node in known.nodes.values() if node.up and node.id != told_by.node]
-        else:
-            return known
-        with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(TOPOLOGY_PATIENCE_S):
-                for node in others:
-                    try:
-                        connection = await self._reach(node, insists=False)
-                        if not is_cut_off and not connection.supports(local):
-                            continue
-                        other = await self._fetch(connection, TOPOLOGY_PATIENCE_S)
-                    except KvorumError, NotSent, Lost, TimeoutError:
-                        continue
-                    if other.reaches_majority() and other.version >= known.version:
-                        return other
+        reached = {node.id for node in known.nodes.values() if node.up}
+        if not known.reaches_majority():
+            members = [*known.nodes.values(), *(self._newest or known).nodes.values()]
+            others = [*self._endpoints_of(members), *self._seeds]
+            return await self._search(known, [other for other in others if other.node not in reached])
+        if not known.has_catalog:
+            peers = [known.nodes[node] for node in reached - {known.told_by} if not self._link(node).failure]
+            return await self._search(known, self._endpoints_of(peers))
         return known
 
+    def _endpoints_of(self, members: list[messages.TopologyNode]) -> list[Endpoint]:
+        endpoints = []
+        for member in members:
+            with contextlib.suppress(ValueError):
+                address = Endpoint.parse(member.client_address)
+                endpoints.append(Endpoint(address.host, address.port, member.id, self._plain))
+        return endpoints
+
+    async def _search(self, known: Topology, endpoints: list[Endpoint]) -> Topology:
+        """A better topology from one of these endpoints, or else ``known``. Waits only briefly, and continues in the background."""
+        home = self.home
+        search = asyncio.create_task(self._find_preferred(known, endpoints))
+        home.searches.add(search)
+        search.add_done_callback(home.searches.discard)
+        await asyncio.wait([search], timeout=TOPOLOGY_PATIENCE_S)
+        if search.done() and not search.cancelled():
+            return search.result() or known
+
+        def remember_late(_: object) -> None:
+            if not search.cancelled() and not home.is_closed and (better := search.result()):
+                self._remember(better)
+
+        search.add_done_callback(remember_late)
+        return known
+
+    async def _find_preferred(self, known: Topology, endpoints: list[Endpoint]) -> Topology | None:
+        """Asks all these endpoints at once, and returns the first topology that is better than ``known``."""
+        try:
+            return await self._first_topology([*dict.fromkeys(endpoints)], 0, lambda it: it.is_preferred_to(known))
+        except ConnectError:
+            return None
+
     def _remember(self, fresh: Topology) -> None:
-        if self._newest is None or fresh.version >= self._newest.version:
-            self._newest = fresh
-        elif self._newest.is_forgotten_in(fresh):
-            fresh = self._newest
+        """Switches to this topology, unless the newest one rules it out."""
+        newest = self._newest or fresh
+        # A restarted ``kv dev`` is a new cluster at the old addresses.
+        if self._plain and fresh.reaches_majority() and fresh.nodes.keys().isdisjoint(newest.nodes):
+            newest = fresh
+        self._is_provisional = fresh.version < newest.version or not fresh.reaches_majority()
+        if newest.rules_out(fresh):
+            fresh = newest
+        self._newest = fresh if fresh.version >= newest.version else newest
         self._topology, self._fetched_at = fresh, _now()
         self._drop_former()
 
@@ -444,23 +522,34 @@ class Cluster:
         self._doubted = True
 
     async def first_reachable(self, order: list[bytes], end: float, is_bulk: bool) -> Connection:
-        """The connection to the first of these nodes that can be reached.
+        """The connection to the first of these nodes that can be reached. A suspect connection comes last.
 
-        :raises ConnectError: says why none can.
+        :raises ConnectError: says why none can. It has a ``refusal`` only if that is final.
         """
-        failures: list[str] = []
+        failures: list[ConnectError] = []
+        suspect: Connection | None = None
         for node in order:
             try:
                 async with asyncio.timeout(max(end - _now(), 0)):
                     connection = await self._reach(node, insists=False, is_bulk=is_bulk)
                     await self._check_knows_members(connection)
-                    return connection
             except ConnectError as error:
                 self._doubted = True
-                failures.append(str(error))
+                if is_revoked(error):
+                    raise ConnectError(str(error), error.refusal) from None
+                failures.append(error)
             except TimeoutError:
                 break
-        raise ConnectError("no node could be reached: " + "; ".join(failures))
+            else:
+                if not connection.is_suspect:
+                    return connection
+                suspect = suspect or connection
+        if suspect is not None:
+            return suspect
+        # A node with a new disk calls a valid token wrong.
+        refusals = [error.refusal for error in failures if isinstance(error.refusal, Unauthenticated)]
+        refusal = refusals[0] if 2 * len(refusals) > len(self.topology.nodes) else None
+        raise ConnectError("no node could be reached: " + "; ".join(map(str, failures)), refusal)
 
     async def _check_knows_members(self, connection: Connection) -> None:
         """Refuses a node that has forgotten owners with its disk. It is asked only if its greeting has lacked one."""
@@ -601,7 +690,7 @@ class _Operation:
         """Returns the response, which must have the type ``kind``."""
         next_at = await self._ask_next()
         # The caller gets this answer if no other node does better.
-        failed_batch: T | None = None
+        failed_batch: tuple[T, RequestError] | None = None
         try:
             while next_at is not None or self._in_flight:
                 ended = await self._first_to_end(next_at)
@@ -612,7 +701,7 @@ class _Operation:
                 answer = self._outcome(ended, attempt.connection)
                 batch_failure = _batch_failure(answer) or self._batch_refusal(answer)
                 if batch_failure is not None and isinstance(answer, kind):
-                    failed_batch, answer = answer, batch_failure
+                    failed_batch, answer = (answer, batch_failure.error), batch_failure
                 if isinstance(answer, kind):
                     self._hedging.note(_now() - attempt.at)
                     for other in self._in_flight.values():
@@ -643,9 +732,8 @@ class _Operation:
             for task in self._in_flight:
                 task.cancel()
         verdict = self._attempts.verdict()
-        # A batch's refusal does not hold if a later attempt may have been applied.
-        if failed_batch is not None and (not isinstance(self._request, _WRITES) or _needs_other_rule(verdict)):
-            return failed_batch
+        if failed_batch is not None and not self._attempts.in_doubt and _is_confirmed(failed_batch[1], verdict):
+            return failed_batch[0]
         raise verdict
 
     async def _first_to_end(self, until: float | None) -> asyncio.Task[messages.Response] | None:
@@ -675,7 +763,8 @@ class _Operation:
             if self._in_flight:
                 return None
             self._rounds += 1
-            return self._pause(attempts.unreachable(error))
+            next_step = attempts.unreachable(error)
+            return self._pause(next_step) if error.refusal is None else None
         now = _now()
         left = self._end - now
         if left <= 0:
@@ -700,7 +789,8 @@ class _Operation:
             data = messages.with_options(data, milliseconds, is_retry, self._attempts.operation)
             request = data if self._session is None else messages.InSession(self._session.token, data)
         self._attempts.begin(connection.node)
-        asking = asyncio.create_task(connection.ask(request, window + ANSWER_GRACE_S))
+        longest_s = self._end - _now() + (SLOW_READ_LONGEST_S if isinstance(self._request, _STREAMED_READS) else 0)
+        asking = asyncio.create_task(connection.ask(request, window + ANSWER_GRACE_S, longest_s + ANSWER_GRACE_S))
         self._in_flight[asking] = _Attempt(connection, _now(), connection.heard, is_retry)
 
     def _outcome(
@@ -745,7 +835,7 @@ class _Operation:
             return answer
         if not isinstance(answer, messages.Failed):
             raise ProtocolError(f"unexpected type of response: {type(answer).__name__}")
-        error = answer.error.refusal if isinstance(answer.error, EarlierAttemptUnknown) else answer.error
+        error = _of_attempt(answer.error)
         if isinstance(self._request, _TRANSFER_STEPS):
             self._allow_for_load(error)
         next_step = self._attempts.answered(node, answer.error)
@@ -782,12 +872,31 @@ def extended(deadline_s: float) -> float:
     return min(deadline_s * DEADLINE_GROWTH, messages.DEADLINE_MAX_MS / 1000)
 
 
+def is_revoked(error: KvorumError) -> bool:
+    """Whether the credentials were revoked or have expired. Any one member's word is final, because no lost disk causes this."""
+    refusal = error.refusal if isinstance(error, ConnectError) else error
+    return isinstance(refusal, Unauthenticated) and refusal.reason in (AccessReason.REVOKED, AccessReason.EXPIRED)
+
+
+def _of_attempt(error: RequestError) -> RequestError:
+    """The error of one attempt, without the node's remark that an earlier one may have been applied."""
+    return error.refusal if isinstance(error, EarlierAttemptUnknown) else error
+
+
 def _batch_failure(answer: object) -> messages.Failed | None:
-    """The failure of a batch of reads in which every key was unavailable. Its node may be cut off, so the batch is retried."""
-    if not isinstance(answer, messages.BatchGetDone | messages.BatchStateDone):
+    """The failure of a batch in which every key was unavailable. Its node may be cut off, so the batch is retried."""
+    if not isinstance(answer, messages.BatchGetDone | messages.BatchStateDone | messages.BatchPutDone):
         return None
-    failures = [it for it in answer.outcomes if isinstance(it, messages.Failed) and isinstance(it.error, Unavailable)]
-    return failures[0] if failures and len(failures) == len(answer.outcomes) else None
+    failed = [it for it in answer.outcomes if isinstance(it, messages.Failed)]
+    unavailable = [it for it in failed if isinstance(_of_attempt(it.error), Unavailable)]
+    return unavailable[0] if unavailable and len(unavailable) == len(answer.outcomes) else None
+
+
+def _is_confirmed(of_items: RequestError, verdict: KvorumError) -> bool:
+    """Whether the error of all items of a batch still holds after its retries. A final error from another node says more."""
+    if _needs_other_rule(of_items):
+        return _needs_other_rule(verdict)
+    return verdict.retry is not None and not is_revoked(verdict)
 
 
 def _can_be_hedged(request: messages.Request, topology: Topology) -> bool:
@@ -871,9 +980,8 @@ class Attempts:
     def answered(self, node: bytes, error: RequestError) -> Again | None:
         """A node answered with an error. ``None``: give up."""
         self.in_flight.discard(node)
-        if isinstance(error, EarlierAttemptUnknown):
-            # The client tracks earlier attempts itself, so use only the error of this attempt.
-            error = error.refusal
+        # The client tracks earlier attempts itself, so use only the error of this attempt.
+        error = _of_attempt(error)
         # A node that is cut off would blame the healthy ones.
         earlier = self._last
         if not (isinstance(earlier, Unavailable) and isinstance(error, Unavailable) and earlier.got > error.got):

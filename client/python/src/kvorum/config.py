@@ -15,6 +15,8 @@ from pathlib import Path
 from typing import Any
 
 from kvorum.endpoint import Endpoint, Identity, bare
+from kvorum.errors import ConnectError
+from kvorum.routing import Topology
 
 ENDPOINTS = "KVORUM_ENDPOINTS"
 TOKEN = "KVORUM_TOKEN"  # noqa: S105 - the name of a variable
@@ -35,6 +37,32 @@ class Found:
     identity: Identity | None
     token: str
     cluster: str | None
+    members: Members
+
+
+@dataclass(frozen=True)
+class Members:
+    """The members that ``kv`` has saved beside the config file."""
+
+    path: Path | None = None
+    endpoints: tuple[Endpoint, ...] = ()
+    has_later_layout: bool = False
+    """The cluster has changed its first layout."""
+
+    def check_not_forgotten_by(self, topology: Topology) -> None:
+        """Refuses an initial member that has forgotten the later ones with its disk. It would answer as an empty cluster.
+
+        :raises ConnectError: says how to continue.
+        """
+        saved = {member.node for member in self.endpoints}
+        is_back_at_start = self.has_later_layout and topology.has_first_layout()
+        if is_back_at_start and topology.told_by in saved and not saved.issubset(topology.nodes):
+            node = topology.nodes.get(topology.told_by)
+            raise ConnectError(
+                f"node {node.name if node else topology.told_by.hex()} may have lost its data: it does not know the members "
+                "that joined later, and none of those answers. Start the other nodes. If they are lost for good, "
+                f"delete {self.path} to use the cluster without their data"
+            )
 
 
 def find() -> Found:
@@ -47,11 +75,13 @@ def find() -> Found:
     config = _Config()
     if path and (path.is_file() or (not bare(named) and _may_exist(path))):
         config = _Config.read(path)
+    members = config.members()
     if bare(named):
         with _errors_name(ENDPOINTS):
             endpoints, origin = Endpoint.parse_all(named), ENDPOINTS
     elif config.endpoints:
-        endpoints, origin = config.endpoints + config.remembered(), str(path)
+        remembered = [member for member in members.endpoints if member not in config.endpoints]
+        endpoints, origin = config.endpoints + remembered, str(path)
     elif config.path is not None:
         raise ValueError(f"{path} lists no endpoints: add some, or set {ENDPOINTS}")
     else:
@@ -69,7 +99,7 @@ def find() -> Found:
     if token and origin == _DEV_ORIGIN:
         # Never send a token to a guessed port, where any program might listen.
         raise ValueError(f"an access token needs an explicit endpoint: pass one, or set {ENDPOINTS}")
-    return Found(endpoints, origin, config.identity, token, config.cluster if is_for_these else None)
+    return Found(endpoints, origin, config.identity, token, config.cluster if is_for_these else None, members)
 
 
 def check_token(token: str) -> None:
@@ -133,20 +163,22 @@ class _Config:
         same = (known for known in self.endpoints if (known.host, known.port) == (endpoint.host, endpoint.port))
         return next(same, endpoint)
 
-    def remembered(self) -> list[Endpoint]:
-        """The other members that ``kv`` cached for this file, unless its endpoints have changed since."""
+    def members(self) -> Members:
+        """The members that ``kv`` cached for this file, unless its endpoints have changed since."""
         if self.path is None or self.identity is None:
-            return []
+            return Members()
+        path = Path(f"{self.path.resolve()}.members")
         try:
-            saved = tomllib.loads(_read(Path(f"{self.path.resolve()}.members")))
+            saved = tomllib.loads(_read(path))
             configured, members = (
                 [Endpoint.parse(str(text)) for text in saved[name]] for name in ("configured", "members")
             )
         except ValueError, KeyError, TypeError:
-            return []
+            return Members()
         if configured != self.endpoints:
-            return []
-        return [member for member in members if member.node and not member.plain and member not in configured]
+            return Members()
+        certified = tuple(member for member in members if member.node and not member.plain)
+        return Members(path, certified, saved.get("has_later_layout") is True)
 
     def token(self) -> str:
         """Reads the access token from ``token_file``."""

@@ -7,6 +7,7 @@ answers are dropped.
 import asyncio
 import contextlib
 import dataclasses
+import socket
 import time
 from collections import deque
 from collections.abc import Iterable
@@ -19,8 +20,11 @@ from kvorum.processes import Inherited, leave_to_parent
 from kvorum.progress import SILENCE_S, Progress
 from kvorum.wire import DecodeError
 
-CONNECT_PATIENCE_S = 2.0
-"""How long opening a connection may take, including the greeting. Other nodes can coordinate, too."""
+CONNECT_PATIENCE_S = 4.0
+"""How long opening a connection may take. With TLS and the greeting it needs four round trips, each of 700 ms by satellite."""
+
+KEEP_ALIVE_S = 15
+"""The interval of TCP keep-alive probes. Without them, a NAT or firewall silently drops an idle connection."""
 
 NEXT_ADDRESS_S = 0.25
 """The pause before the next address of a name is tried while others have not answered."""
@@ -60,6 +64,8 @@ class Connection(asyncio.Protocol, Inherited):
         self.is_plain = True
         self.address = ("", 0)
         """The host and port at which it was opened."""
+        self.round_trip_s = 0.0
+        """How long the greeting took."""
         self._features = 0
         self.heard = 0
         """Counts the reads that returned bytes, including partial responses."""
@@ -77,6 +83,8 @@ class Connection(asyncio.Protocol, Inherited):
         """Since when the transport is full."""
         self._large_read_at: float | None = None
         """When the last bytes of an incomplete large frame arrived."""
+        self._given_up_at: float | None = None
+        """When the first request was given up that no byte has followed."""
         self._progress = Progress()
         self._places = asyncio.Semaphore(IN_FLIGHT)
         self._ended: asyncio.Future[None] = loop.create_future()
@@ -123,6 +131,7 @@ class Connection(asyncio.Protocol, Inherited):
         transport, connection = await loop.create_connection(cls, endpoint.host, endpoint.port, **options)
         connection.is_plain, connection.address = identity is None, (endpoint.host, endpoint.port)
         try:
+            _keep_alive(transport.get_extra_info("socket"))
             if identity is not None:
                 # The chain is verified. The rest is checked here, before anything is sent.
                 certificate = transport.get_extra_info("peercert")
@@ -141,8 +150,10 @@ class Connection(asyncio.Protocol, Inherited):
     async def _greet(self, endpoint: Endpoint, token: str) -> None:
         version = messages.PROTOCOL_VERSION
         hello = messages.Hello(version, version, messages.FEATURES, token.encode())
+        begun = time.monotonic()
         self._send(wire.write_frame(messages.GREETING, 0, hello))
         tag, _, fields = wire.read_head(await self._greeting)
+        self.round_trip_s = time.monotonic() - begun
         answer = messages.GREETING.take_kind(tag, fields)
         if isinstance(answer, messages.Refused):
             raise ConnectError(f"{endpoint}: refused: {answer.error}", answer.error) from answer.error
@@ -163,6 +174,12 @@ class Connection(asyncio.Protocol, Inherited):
         """Whether a large request or response is making progress. A slow link may then be all that delays an answer."""
         return self._progress.is_moving(time.monotonic(), tolerated_s)
 
+    @property
+    def is_suspect(self) -> bool:
+        """Whether nothing has arrived for a while after a cancelled request. Its caller did not wait long enough to prove silence."""
+        is_overdue = self._given_up_at is not None and time.monotonic() - self._given_up_at >= SILENCE_S
+        return is_overdue and not self.is_moving()
+
     def link_may_delay(self, began: float, tolerated_s: float) -> bool:
         """Whether the link may be all that delays the request that began then, by the event loop's clock."""
         return self.is_moving(tolerated_s) and not self._progress.is_overtaken(began)
@@ -171,8 +188,10 @@ class Connection(asyncio.Protocol, Inherited):
         """Whether the node has all features that a request needs."""
         return not messages.needs(request) & ~self._features
 
-    async def ask(self, request: messages.Request, patience_s: float) -> messages.Response:
+    async def ask(self, request: messages.Request, patience_s: float, longest_s: float = 0.0) -> messages.Response:
         """Sends a request and waits for its response. Does not send it if the node lacks a feature that it needs.
+
+        It waits beyond ``patience_s``, up to ``longest_s``, while a large frame is making progress. Another attempt would start over.
 
         :raises NotSent: the request never left.
         :raises Lost: it was sent, and the connection ended.
@@ -184,9 +203,21 @@ class Connection(asyncio.Protocol, Inherited):
         loop = asyncio.get_running_loop()
         answer: asyncio.Future[messages.Response] | None = None
         sent_at, heard_before = 0.0, 0
-        end = loop.time() + patience_s
+        begun = loop.time()
+        end, limit = begun + patience_s, asyncio.timeout(None)
+        timer: asyncio.TimerHandle
+
+        def expire() -> None:
+            nonlocal timer
+            left_s = begun + longest_s - loop.time()
+            if answer is not None and left_s > 0 and self.link_may_delay(sent_at, SILENCE_S):
+                timer = loop.call_later(min(SILENCE_S, left_s), expire)
+            else:
+                limit.reschedule(loop.time())
+
+        timer = loop.call_at(end, expire)
         try:
-            async with asyncio.timeout(patience_s), self._places:
+            async with limit, self._places:
                 if not self.is_open:
                     raise NotSent
                 self._last_id += 1
@@ -202,6 +233,8 @@ class Connection(asyncio.Protocol, Inherited):
                     return response
                 finally:
                     self._waiting.pop(request_id, None)
+                    if self.heard == heard_before and self._given_up_at is None:
+                        self._given_up_at = time.monotonic()
                     if self._is_retired:
                         self.retire()
         except TimeoutError:
@@ -210,6 +243,8 @@ class Connection(asyncio.Protocol, Inherited):
             if end - sent_at >= SILENCE_S and self.heard == heard_before and not self.is_moving():
                 raise Silent from None
             raise
+        finally:
+            timer.cancel()
 
     def give_up(self) -> None:
         """Closes the connection. Requests that wait for an answer fail as lost."""
@@ -245,6 +280,7 @@ class Connection(asyncio.Protocol, Inherited):
     def data_received(self, data: bytes) -> None:
         """Called by the event loop."""
         self.heard += 1
+        self._given_up_at = None
         self._unread += data
         now = time.monotonic()
         if self._large_read_at is not None:
@@ -332,3 +368,11 @@ class Connection(asyncio.Protocol, Inherited):
                 answer.exception()
         self._waiting.clear()
         self._unwritten.clear()
+
+
+def _keep_alive(stream: socket.socket) -> None:
+    """Turns on TCP keep-alive. macOS calls the idle time ``TCP_KEEPALIVE``."""
+    stream.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+    for name in ("TCP_KEEPIDLE", "TCP_KEEPALIVE", "TCP_KEEPINTVL"):
+        if hasattr(socket, name):
+            stream.setsockopt(socket.IPPROTO_TCP, getattr(socket, name), KEEP_ALIVE_S)

@@ -86,8 +86,14 @@ def _plain(bucket: str) -> str:
 class Topology:
     """The cluster as one node knew it a moment ago: nodes, layout, buckets."""
 
-    def __init__(self, told: messages.TopologyDone, buckets: Iterable[messages.BucketDescription]) -> None:
+    def __init__(
+        self, told: messages.TopologyDone, buckets: Iterable[messages.BucketDescription], has_catalog: bool = True
+    ) -> None:
         self.cluster: str = told.cluster_name
+        self.told_by: bytes = told.node
+        """The node whose view this is."""
+        self.has_catalog = has_catalog
+        """Whether that node's release has the catalog."""
         self.version: tuple[int, int] = (told.layout_name.lineage, told.layout_name.version)
         """The layout's generation and version. Newer layouts compare greater."""
         self.nodes: dict[bytes, messages.TopologyNode] = {node.id: node for node in told.nodes}
@@ -129,6 +135,19 @@ class Topology:
     def is_forgotten_in(self, other: Topology) -> bool:
         """Whether ``other`` is from an initial member that has forgotten later owners with its disk."""
         return other.has_first_layout() and not self.has_first_layout() and not self.all_owners().issubset(other.nodes)
+
+    def rules_out(self, other: Topology) -> bool:
+        """Whether ``other`` must not take the place of this topology: its node was removed, or has forgotten owners."""
+        # A node that is declared lost leaves the members before the layout changes. A new member reaches a majority.
+        is_stale = other.version < self.version or (other.version == self.version and not other.reaches_majority())
+        return is_stale and (other.told_by not in self.nodes or self.is_forgotten_in(other))
+
+    def is_preferred_to(self, other: Topology) -> bool:
+        """Whether to use this topology instead of one that is in doubt."""
+        if self.version > other.version:
+            return self.reaches_majority() or other.has_first_layout() or other.told_by not in self.nodes
+        knows_more = not other.reaches_majority() or (self.has_catalog and not other.has_catalog)
+        return self.version == other.version and self.reaches_majority() and knows_more
 
     def has_first_layout(self) -> bool:
         """Whether the layout is the one with which the cluster was created."""

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, Generic, Self
 import msgpack
 
 from kvorum import errors, messages
-from kvorum.connection import CONNECT_PATIENCE_S
+from kvorum.cluster import CUT_OFF_PATIENCE_S, is_revoked
 from kvorum.data import Data, returned
 
 if TYPE_CHECKING:
@@ -280,7 +280,7 @@ class Feed:
         try:
             while not self.is_closed and not self._home.is_closed:
                 next_round = now() + POLL_INTERVAL_S
-                before, members = members, self._core.topology.nodes.keys()
+                before, members = members, (await self._core.fresh(False, next_round)).nodes.keys()
                 self._has_gap |= bool(before - members)
                 for node in members - polls.keys():
                     heard_at.setdefault(node, now())
@@ -301,11 +301,7 @@ class Feed:
                         next_round = now()
                 self._queue(self._expiries.take_due())
                 with self._retrying("poll"):
-                    failed = [failures[node] for node in members & failures.keys()]
-                    # A node that is cut off still serves a deleted bucket or a revoked token.
-                    is_refused = sum(map(self._is_ended_by, failed)) * 2 > len(members)
-                    if is_refused or len(failed) == len(members):
-                        raise max(failed, key=self._is_ended_by)
+                    self._check_polls([failures[node] for node in members & failures.keys()], len(members))
                 self._note_silent(frozenset(node for node in members if now() - heard_at[node] > POLL_SILENCE_S))
                 self._has_positions = members <= positions.keys() | failures.keys()
                 self._progress.set()
@@ -313,6 +309,20 @@ class Feed:
         finally:
             for poll in polls.values():
                 poll.cancel()
+
+    def _check_polls(self, failed: list[errors.KvorumError], members: int) -> None:
+        """Raises the error that ends the watch, or else the one that delays it if no member can be polled.
+
+        A node that is cut off still serves a deleted bucket, and one with a new disk denies a bucket or a token. So a refusal needs a
+        majority, except that of a revoked or expired token.
+        """
+        refusals = [error for error in failed if self._is_ended_by(error)]
+        if revoked := [error for error in refusals if is_revoked(error)]:
+            raise revoked[0]
+        if 2 * len(refusals) > members:
+            raise refusals[0]
+        if len(failed) == members:
+            raise next(error for error in failed if error not in refusals)
 
     def _note_silent(self, nodes: frozenset[bytes]) -> None:
         """Records a delay if these nodes may hide changes. That check reads the whole layout, so it is not repeated."""
@@ -331,14 +341,14 @@ class Feed:
     ) -> messages.RecentPage | errors.KvorumError:
         request = messages.RecentKeys(self._bucket.name, self._prefix, position, _options())
         try:
-            return await self._core.ask_node(node, request, messages.RecentPage)
+            return await self._core.ask_node(node, request, messages.RecentPage, is_poll=True)
         except errors.KvorumError as error:
             return error
 
     async def _scan(self) -> None:
         # A scan that begins before a node's first answer has to be repeated.
         with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(CONNECT_PATIENCE_S):
+            async with asyncio.timeout(CUT_OFF_PATIENCE_S):
                 await self._until(lambda: self._has_positions)
         while True:
             await self._until(lambda: self._has_gap)
