@@ -1,6 +1,7 @@
 // Checks the caller's arguments and converts them to their form on the wire. Programs in JavaScript get no help from the types.
 
 import { ArgumentError, KvorumError } from "./errors.ts";
+import { copyOf } from "./memory.ts";
 import type { Bytes, CallOptions, PutItem, ReplaceOptions, ValueOptions, WriteOptions } from "./options.ts";
 import { Session } from "./session.ts";
 import type { About, Options, Replaces } from "./wire/messages.ts";
@@ -100,7 +101,7 @@ export function toQuorum(given: number | undefined, name: string): number | null
 }
 
 export function toOperationId(given: Uint8Array): Buffer {
-  if (given instanceof Uint8Array && given.length === 16) return Buffer.from(given);
+  if (given instanceof Uint8Array && given.length === 16) return copyOf(given);
   throw new ArgumentError("operationId must be the 16 bytes from an error's operationId, or from createOperationId().");
 }
 
@@ -161,7 +162,7 @@ export function refusalOf(error: unknown, given: object): unknown {
   const { retry, operationId } = (given ?? {}) as WriteOptions;
   if (!retry || !(error instanceof KvorumError)) return error;
   error.notApplied = false;
-  if (operationId instanceof Uint8Array && operationId.length === 16) error.operationId = Buffer.from(operationId);
+  if (operationId instanceof Uint8Array && operationId.length === 16) error.operationId = copyOf(operationId);
   return error;
 }
 

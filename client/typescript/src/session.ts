@@ -1,6 +1,7 @@
 // Sessions, as in section 18 of the specification.
 
 import { ArgumentError } from "./errors.ts";
+import { copyOf } from "./memory.ts";
 
 /**
  * Guarantees read-your-writes and monotonic reads through any node. Pass it as `session` to each call.
@@ -17,7 +18,7 @@ export class Session {
 
   constructor(token: Uint8Array = new Uint8Array()) {
     if (!(token instanceof Uint8Array)) throw new ArgumentError("A session's token must be the bytes of another session's token.");
-    this.token = Buffer.from(token);
+    this.token = copyOf(token);
   }
 
   /** @internal Calls `start` once all earlier requests have left. */

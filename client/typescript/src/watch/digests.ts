@@ -3,6 +3,7 @@
 import { decodeMulti, encode } from "@msgpack/msgpack";
 import { toKey } from "../arguments.ts";
 import { ArgumentError } from "../errors.ts";
+import { copyOf } from "../memory.ts";
 import * as read from "../wire/read.ts";
 
 /** Bytes as Latin-1 text, which a Map compares by content. */
@@ -33,7 +34,7 @@ export function encodeDigests(digests: Digests): Buffer {
   header.writeUInt32BE(digests.size, 1);
   const items = [...digests].flatMap(([key, digest]) => [bytesOf(key), Buffer.from(digest.toString(16).padStart(32, "0"), "hex")]);
   const arrayHeaderBytes = items.length < 16 ? 1 : items.length < 65_536 ? 3 : 5;
-  return Buffer.concat([header, encode(items).subarray(arrayHeaderBytes)]);
+  return copyOf(Buffer.concat([header, encode(items).subarray(arrayHeaderBytes)]));
 }
 
 /** Returns the entries of the keys that begin with the prefix. */

@@ -1,16 +1,13 @@
 // Frames, as in section 3 of the specification: a length of four bytes, then the array [tag, request id, field, ...].
 
 import { setImmediate } from "node:timers";
-import { markAsUntransferable } from "node:worker_threads";
 import { Decoder, Encoder } from "@msgpack/msgpack";
+import { SLAB_BYTES, Slabs } from "../memory.ts";
 import * as read from "./read.ts";
 
 export const FRAME_BYTES = 16 * 1024 * 1024;
 
 const LENGTH_BYTES = 4;
-
-/** Small frames share buffers of this size, so that one allocation and one write serve many. */
-const SLAB_BYTES = 64 * 1024;
 
 /** The protocol has no extension types. The default codec would test every array and byte string for being a date. */
 const extensionCodec = { tryToEncode: () => null, decode: () => null };
@@ -55,20 +52,14 @@ export function decodeBody(body: Buffer): { requestId: number; choice: unknown[]
   return { requestId, choice };
 }
 
-/** Several values share this memory, so the transfer of one must not empty the others. */
-function shared(bytes: Buffer): Buffer {
-  markAsUntransferable(bytes.buffer);
-  return bytes;
-}
-
 /** Cuts a byte stream into the bodies of its frames. */
 export class FrameReader {
   /** The first bytes of a length that a chunk has cut. */
   #rest: Buffer | undefined;
   #body: Buffer | undefined;
   #filled = 0;
-  /** The unused end of a buffer. */
-  #slab: Buffer = Buffer.alloc(0);
+  /** Values are views of this memory. */
+  readonly #slabs = new Slabs();
   readonly #deliver: (body: Buffer) => void;
 
   constructor(deliver: (body: Buffer) => void) {
@@ -89,7 +80,7 @@ export class FrameReader {
     const unread = received.subarray(this.#fill(received, 0));
     // One copy serves all the small frames of a chunk.
     const restBytes = this.#rest?.length ?? 0;
-    const chunk = this.#allocate(restBytes + unread.length);
+    const chunk = this.#slabs.allocate(restBytes + unread.length);
     this.#rest?.copy(chunk);
     unread.copy(chunk, restBytes);
     let at = 0;
@@ -101,21 +92,12 @@ export class FrameReader {
         this.#deliver(chunk.subarray(at, at + length));
         at += length;
       } else {
-        this.#body = this.#allocate(length);
+        this.#body = this.#slabs.allocate(length);
         this.#filled = 0;
         at = this.#fill(chunk, at);
       }
     }
     this.#rest = at < chunk.length ? chunk.subarray(at) : undefined;
-  }
-
-  /** Values are views of this memory. In the pool of Node.js, they would share it with the token and the private key. */
-  #allocate(length: number): Buffer {
-    if (length > SLAB_BYTES / 4) return shared(Buffer.allocUnsafeSlow(length));
-    if (length > this.#slab.length) this.#slab = shared(Buffer.alloc(SLAB_BYTES));
-    const room = this.#slab.subarray(0, length);
-    this.#slab = this.#slab.subarray(length);
-    return room;
   }
 
   /** Continues a body that spans several chunks. Returns the position after the bytes that it took. */

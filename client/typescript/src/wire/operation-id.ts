@@ -2,6 +2,7 @@
 
 import { randomFillSync } from "node:crypto";
 import { markAsUntransferable } from "node:worker_threads";
+import { copyOf } from "../memory.ts";
 
 const ID_BYTES = 16;
 const TIME_AT = 9;
@@ -41,14 +42,14 @@ export function retimed(id: Buffer, timeUs: bigint, roundTripMs: number): Buffer
 
 /** The id of a batch's item. It follows from the batch's id, so that this one id is enough to retry the batch. */
 export function itemId(batch: Buffer, index: number): Buffer {
-  const id = Buffer.from(batch);
+  const id = copyOf(batch);
   id.writeUInt16BE(batch.readUInt16BE(0) ^ (index + 1), 0);
   return id;
 }
 
 /** The id with which an upload continues a put after NeedsUpload, because the key remembers the refusal under the put's id. */
 export function uploadId(put: Buffer): Buffer {
-  const id = Buffer.from(put);
+  const id = copyOf(put);
   id.writeUInt8(put.readUInt8(7) ^ 1, 7);
   return id;
 }
