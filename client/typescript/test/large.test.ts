@@ -85,6 +85,21 @@ test("an upload whose source fails, or that is aborted or closed, frees its part
   }
 });
 
+test("an upload that is aborted or closed before it knows its id is aborted in the cluster", async () => {
+  for (const name of ["AbortError", "ClosedError"]) {
+    const stop = new AbortController();
+    const interrupt = ({ tag }: Received) => {
+      if (tag === TAGS.begin && name === "AbortError") stop.abort();
+      else if (tag === TAGS.begin) void client.close();
+      return false;
+    };
+    await using node = await FakeNode.start(uploads([], interrupt));
+    await using client = await connect(node.endpoint);
+    await assert.rejects(client.bucket().put("k", VALUE, { signal: stop.signal }), { name, notApplied: true });
+    assert.deepEqual(node.tags, [TAGS.begin, DISCARD, ABORT]);
+  }
+});
+
 test("parts are never discarded once a finish was sent", async () => {
   await using refusing = await FakeNode.start(uploads([], answerFirst(TAGS.finish, failed(33, 5))));
   await using client = await connect(refusing.endpoint);

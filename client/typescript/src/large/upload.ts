@@ -5,12 +5,20 @@
 
 import { toOptions } from "../arguments.ts";
 import { hash16 } from "../blake3.ts";
-import type { Cluster } from "../cluster/cluster.ts";
+import { CLEANUP_MS, type Cluster } from "../cluster/cluster.ts";
 import { type Call, extended, Operation } from "../cluster/operation.ts";
 import type { Body, ResponseKind } from "../cluster/requests.ts";
-import { ConditionFailedError, ConnectionError, KvorumError, OutcomeUnknownError, ProtocolError, TimeoutError } from "../errors.ts";
+import {
+  AbortError,
+  ConditionFailedError,
+  ConnectionError,
+  KvorumError,
+  OutcomeUnknownError,
+  ProtocolError,
+  TimeoutError,
+} from "../errors.ts";
 import { errorOf, failureOf, inDoubt, tooLarge, unwrapped } from "../failures.ts";
-import { orError, sleep } from "../waiting.ts";
+import { orError, sleep, unlessAborted, within } from "../waiting.ts";
 import type { Part, PartPlace, Put, PutDone, Request } from "../wire/messages.ts";
 import { uploadId } from "../wire/operation-id.ts";
 import { INLINE_BYTES, PART_BYTES, partHash, pieceBytes, PIECES_IN_FLIGHT } from "./pieces.ts";
@@ -95,10 +103,7 @@ class Upload {
   }
 
   async run(): Promise<PutDone> {
-    const { bucket, key, options } = this.#put;
-    // Beginning writes the key's record, so the put's quorum applies.
-    const begin = { bucket, key, options: { ...toOptions(), w: options.w, strict: options.strict }, ttlMs: null };
-    this.#id = (await this.#ask({ kind: "BeginUpload", body: begin }, "Put")).dot.actor;
+    await this.#begin();
     try {
       const done = await this.#finish(await this.#sendParts());
       // An earlier call has stored the value, with an upload of its own.
@@ -106,6 +111,24 @@ class Upload {
       return done;
     } catch (error) {
       if (!(error instanceof KvorumError) || error.notApplied) await this.#abort();
+      throw error;
+    }
+  }
+
+  /** Only the answer names the upload. So after an interruption this waits a moment for the answer, to abort that upload. */
+  async #begin(): Promise<void> {
+    if (this.#signal.aborted) throw new AbortError(this.#signal);
+    const { bucket, key, options } = this.#put;
+    // Beginning writes the key's record, so the put's quorum applies.
+    const body = { bucket, key, options: { ...toOptions(), w: options.w, strict: options.strict }, ttlMs: null };
+    const stop = new AbortController();
+    const begun = this.#ask({ kind: "BeginUpload", body }, "Put", stop.signal).then(({ dot }) => (this.#id = dot.actor));
+    try {
+      await unlessAborted(begun, this.#signal);
+    } catch (error) {
+      const late = await within(CLEANUP_MS, orError(begun));
+      stop.abort();
+      if (typeof late === "bigint") await this.#abort();
       throw error;
     }
   }
@@ -119,6 +142,7 @@ class Upload {
   async #ask<Kind extends ResponseKind>(request: Request, kind: Kind, signal = this.#signal): Promise<Body<Kind>> {
     const operation = new Operation(this.#cluster, request, kind, { signal, timeoutMs: this.#timeoutMs });
     if (request.kind === "PutPiece" || request.kind === "SealPart") operation.node = this.#gateway;
+    operation.isCleanup = request.kind === "BeginUpload";
     const answer = await orError(operation.run());
     if (answer instanceof OutcomeUnknownError) throw new TimeoutError("The upload timed out, and nothing was stored.", { cause: answer });
     if (answer instanceof KvorumError) throw answer;
