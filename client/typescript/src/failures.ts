@@ -201,6 +201,18 @@ export function failureOf(error: unknown): Failure | undefined {
   return error instanceof errors.KvorumError ? origins.get(error) : undefined;
 }
 
+/** Whether the credentials are revoked or expired. One node is enough to know that, because neither is ever undone. */
+export function isFinalRefusal(error: unknown): boolean {
+  const failure = failureOf(error);
+  return failure?.kind === "Unauthenticated" && (failure.reason === "Revoked" || failure.reason === "Expired");
+}
+
+/** Whether a node that is stale or has lost its disk would give this error too, because it does not know the token or the bucket. */
+export function needsMajority(error: unknown): boolean {
+  const kind = failureOf(error)?.kind;
+  return kind === "NoSuchBucket" || (kind === "Unauthenticated" && !isFinalRefusal(error));
+}
+
 /** The error of one attempt, without the node's remark about earlier ones. */
 export function unwrapped(failure: Failure): Failure {
   return failure.kind === "EarlierAttemptUnknown" ? failure.refusal : failure;

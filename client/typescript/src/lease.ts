@@ -10,7 +10,7 @@ import { CALL, checkFlag, checkInteger, checkOptions, NO_METADATA, optionNames, 
 import { CLEANUP_MS, type Cluster } from "./cluster/cluster.ts";
 import type { Body } from "./cluster/requests.ts";
 import * as errors from "./errors.ts";
-import { advised } from "./failures.ts";
+import { advised, needsMajority } from "./failures.ts";
 import type { CallOptions, LeaseOptions } from "./options.ts";
 import { orError, sleep, unlessAborted, within } from "./waiting.ts";
 import type { Request, Settings } from "./wire/messages.ts";
@@ -63,10 +63,21 @@ class Claim {
 
   /** The key's holder and revision. A write with an unknown outcome may have changed the revision of this process's own lease. */
   async read(send: Send) {
-    const found = await send({ kind: "Get", body: { ...this.#address, options: toOptions(), aboutOnly: false } }, "Get");
+    const found = await send(this.#get(), "Get");
     if (found instanceof errors.KvorumError) return found;
     const [current] = found.values;
     return { holder: current?.value, isOwn: current?.value.equals(this.#holder) ?? false, revision: current?.dot.counter ?? 0n };
+  }
+
+  /** Whether a majority of the members does not know the bucket or the token. */
+  async isRefusedByMajority(): Promise<boolean> {
+    const { cluster } = this;
+    const answers = await Promise.all(cluster.topology.nodes.keys().map((node) => orError(cluster.askNode(node, this.#get(), "Get"))));
+    return cluster.isMajority(answers.filter(needsMajority).length);
+  }
+
+  #get(): Request {
+    return { kind: "Get", body: { ...this.#address, options: toOptions(), aboutOnly: false } };
   }
 
   async write(revision: bigint, send: Send): Promise<errors.KvorumError | undefined> {
@@ -255,15 +266,20 @@ async function take(claim: Claim, signal: AbortSignal): Promise<errors.KvorumErr
   }
 }
 
+/** Whether an error may pass. A single node that is stale or has lost its disk refuses a valid bucket or token. */
+async function isOutage(claim: Claim, error: errors.KvorumError, signal: AbortSignal): Promise<boolean> {
+  if (needsMajority(error)) return !(await unlessAborted(claim.isRefusedByMajority(), signal));
+  return error instanceof errors.UnavailableError || error instanceof errors.ConnectionError || error instanceof errors.TimeoutError;
+}
+
 /** Waits for the lease. An outage ends the wait only if the cluster was unavailable from the start. */
 async function awaitTurn(claim: Claim, waits: boolean, signal: AbortSignal): Promise<void> {
   let isWaiting = false;
   for (let error; (error = await take(claim, signal));) {
     const isHeld = error instanceof errors.LeaseHeldError;
-    const isOutage =
-      error instanceof errors.UnavailableError || error instanceof errors.ConnectionError || error instanceof errors.TimeoutError;
     isWaiting ||= isHeld;
-    if (!waits || !(isHeld || error instanceof errors.OutcomeUnknownError || (isOutage && isWaiting))) throw error;
+    const mayPass = isHeld || error instanceof errors.OutcomeUnknownError || (isWaiting && (await isOutage(claim, error, signal)));
+    if (!waits || !mayPass) throw error;
     await sleep(POLL_MS * (0.5 + Math.random()), signal);
   }
 }

@@ -97,6 +97,15 @@ test("remembered members count until the endpoints are edited", async () => {
   assert.deepEqual(await seeds(`${ID}@db9:7401`), [`${ID}@db1:7401`]);
 });
 
+test("a former member is tried last, and a later layout is remembered for any endpoint", async () => {
+  const other = `${"cd".repeat(16)}@db2:7401`;
+  const members = `configured = ["${ID}@db1:7401"]\nmembers = ["${other}"]\nhas_later_layout = true`;
+  const environment = home({ "config.toml": CONFIG, token: TOKEN, "config.toml.members": members });
+  assert.deepEqual((await summary({}, environment)).seeds, [other, `${ID}@db1:7401`]);
+  const { remembered } = await resolveSettings({}, { ...environment, KVORUM_ENDPOINTS: "db1:7401" });
+  assert.deepEqual([remembered?.hasLaterLayout, remembered?.members.length], [true, 1]);
+});
+
 test("files are read in every documented encoding", async () => {
   const utf16 = (text: string) => Buffer.from(`\ufeff${text.replaceAll("\n", "\r\n")}`, "utf16le");
   const forms = [

@@ -11,7 +11,7 @@ import { join } from "node:path";
 import { test } from "node:test";
 import { rootCertificates } from "node:tls";
 import { parseEndpoint } from "../src/config/endpoint.ts";
-import { connect } from "../src/index.ts";
+import { connect, createOperationId, Session } from "../src/index.ts";
 import { CONNECT_MS, dial } from "../src/transport/dial.ts";
 import { kvBinary } from "./dev-cluster.ts";
 import { FakeNode, getDone } from "./fake-node.ts";
@@ -44,6 +44,20 @@ test("a slow lookup does not use up the time of the connection", async (t) => {
   const connection = await dial(endpoint, { identity: undefined, token: "" }, new AbortController().signal);
   connection.close();
   assert.equal(connection.cluster, "fake");
+});
+
+test("connecting may take longer than the limit of one step", async () => {
+  using scratch = mkdtempDisposableSync(join(tmpdir(), "kvorum-"));
+  await using node = await startSecureNode(scratch.path);
+  await using distant = createServer((near) => {
+    const far = connectTcp(parseEndpoint(node.endpoint));
+    far.on("data", (chunk: Buffer) => setTimeout(() => near.write(chunk), 700));
+    far.on("error", () => near.destroy()).on("close", () => near.destroy());
+    near.on("error", () => far.destroy()).pipe(far);
+  });
+  await once(distant.listen(0, "127.0.0.1"), "listening");
+  const endpoints = `tls://127.0.0.1:${(distant.address() as AddressInfo).port}`;
+  await (await connect({ endpoints, token: node.token, tls: { ca: readFileSync(join(node.client, "authority.pem")) } })).close();
 });
 
 test("an HTTP port gets a hint", async () => {
@@ -109,4 +123,16 @@ test("the memory behind a value holds no secret", async () => {
   const secret = Buffer.from("a secret of the program");
   const [value] = (await client.bucket().get("k")).values;
   assert.ok(value && !Buffer.from(value.buffer).includes(secret));
+});
+
+test("neither does that of a session's token, a watch's state or an error's operation id", async () => {
+  await using node = await FakeNode.start(({ answer }) => answer([18, Buffer.from("token"), getDone()]));
+  await using client = await connect(node.endpoint);
+  const [bucket, session] = [client.bucket(), new Session()];
+  await bucket.get("k", { session });
+  const aborted = bucket.put("k", "v", { operationId: createOperationId(), signal: AbortSignal.abort() });
+  const error = (await aborted.catch((error: unknown) => error)) as { operationId: Buffer };
+  for (const bytes of [session.token, new Session(session.token).token, bucket.watch().state(), error.operationId]) {
+    assert.notEqual(bytes.buffer, Buffer.from("from the pool").buffer);
+  }
 });

@@ -1,9 +1,10 @@
 // The state that all requests of a client share: connections, topology, timers, and the end of all three.
 
+import { performance } from "node:perf_hooks";
 import { loadBlake3 } from "../blake3.ts";
 import type { Settings } from "../config/settings.ts";
 import { ClosedError, ConnectionError, type KvorumError } from "../errors.ts";
-import { errorOf, failureOf } from "../failures.ts";
+import { errorOf, failureOf, isFinalRefusal } from "../failures.ts";
 import type { Connection } from "../transport/connection.ts";
 import { unreachable } from "../transport/dial.ts";
 import { orError, unlessAborted } from "../waiting.ts";
@@ -14,16 +15,25 @@ import { Membership } from "./membership.ts";
 import { type Call, Operation } from "./operation.ts";
 import { Pool, type Purpose } from "./pool.ts";
 import { type Body, bodyOf, type ResponseKind } from "./requests.ts";
+import { Throttle } from "./throttle.ts";
 import type { Topology } from "./topology.ts";
 
 /** The time limit of a request that only frees something sooner than the cluster would by itself. */
 export const CLEANUP_MS = 1000;
+
+/** The ranges of all downloads. A range has up to 4 MiB, and a node buffers 32 MiB for one client. */
+const RANGES_IN_FLIGHT = 8;
+
+/** The single reads of all watches. Each may be answered with megabytes. */
+export const WATCH_READS_IN_FLIGHT = 16;
 
 export class Cluster {
   readonly timeoutMs: number;
   readonly membership: Membership;
   readonly hedging = new Hedging();
   readonly alarms = new Alarms<Operation<ResponseKind>>();
+  readonly ranges = new Throttle(RANGES_IN_FLIGHT);
+  readonly watchReads = new Throttle(WATCH_READS_IN_FLIGHT);
   isClosed = false;
 
   readonly #pool: Pool;
@@ -87,6 +97,7 @@ export class Cluster {
 
   /** Asks one node, without retries. */
   async askNode<Kind extends ResponseKind>(node: string, request: Request, kind: Kind): Promise<Body<Kind>> {
+    this.membership.refreshIfSuspect(performance.now());
     const connection = await this.membership.reach(node, "requests", true);
     if (connection instanceof ConnectionError) throw connection.refusal?.code === "Unauthenticated" ? connection.refusal : connection;
     return bodyOf(await connection.ask(request, this.timeoutMs), kind);
@@ -100,10 +111,23 @@ export class Cluster {
       if (!(reached instanceof ConnectionError) || !isWanted()) return reached;
       this.membership.doubt();
       failures.push(reached);
+      if (isFinalRefusal(reached.refusal)) break;
     }
     const error = unreachable("No node could be reached", failures);
-    const refusal = failureOf(error.refusal);
-    return refusal?.kind === "Unauthenticated" ? errorOf(refusal) : error;
+    // A node that is stale or has lost its disk refuses a valid token.
+    const refusing = failures.filter(({ refusal }) => refusal?.code === "Unauthenticated");
+    const refusal = isFinalRefusal(error.refusal) || this.isMajority(refusing.length) ? failureOf(error.refusal) : undefined;
+    return refusal ? errorOf(refusal) : error;
+  }
+
+  /** Whether this many nodes are a majority of the known members. */
+  isMajority(nodes: number): boolean {
+    return 2 * nodes > this.membership.newest.nodes.size;
+  }
+
+  /** Whether a large answer is arriving on any connection. */
+  isReceiving(now: number): boolean {
+    return this.#pool.isReceiving(now);
   }
 
   abandon(silent: Connection): void {

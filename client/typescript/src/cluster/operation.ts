@@ -10,9 +10,11 @@ import { performance } from "node:perf_hooks";
 import { ruleOf } from "../bucket-settings.ts";
 import { AbortError, ClosedError, ConnectionError, KvorumError, TimeoutError } from "../errors.ts";
 import { errorOf, inDoubt, nameBucket, unwrapped } from "../failures.ts";
+import { copyOf } from "../memory.ts";
 import type { Session } from "../session.ts";
-import { type Connection, SILENCE_MS } from "../transport/connection.ts";
+import { type Connection, PROGRESS_MS, SILENCE_MS } from "../transport/connection.ts";
 import { featuresOf } from "../transport/features.ts";
+import { orError } from "../waiting.ts";
 import type { Failure, Options, Request, Response } from "../wire/messages.ts";
 import { retimed } from "../wire/operation-id.ts";
 import type { Sleeper } from "./alarms.ts";
@@ -20,7 +22,7 @@ import { Attempt } from "./attempt.ts";
 import type { Cluster } from "./cluster.ts";
 import type { Purpose } from "./pool.ts";
 import { type Body, bodyOf, isBulk, isTransferStep, isWrite, type ResponseKind, targetOf, unexpected } from "./requests.ts";
-import { type Advice, backoffMs, batchFailure, lacksHolders, needsOtherRule, Retries, settlesRetry } from "./retries.ts";
+import { type Advice, backoffMs, batchFailure, lacksHolders, Retries, settlesRetry } from "./retries.ts";
 
 /** The longest deadline that a node accepts. */
 export const LONGEST_MS = 60_000;
@@ -37,6 +39,12 @@ const TRANSMISSION_MS = 60_000;
 /** The delay before bulk data is hedged. The pieces of a transfer compete for the link, so one connection may get nothing for a while. */
 const BULK_HEDGE_MS = 5000;
 
+/** A connection that was idle this long is probed before it carries bulk data. */
+const IDLE_MS = 1000;
+
+/** Every node answers this at once, and briefly, even if only with an error. */
+const PROBE: Request = { kind: "LocalList", list: "Buckets" };
+
 /** How long a step of a large transfer is repeated while nodes are overloaded. */
 const THROTTLED_MS = 600_000;
 
@@ -47,6 +55,8 @@ export interface Call {
   signal?: AbortSignal | undefined;
   timeoutMs?: number | undefined;
   session?: Session | undefined;
+  /** The time limit starts again while bytes arrive, because repeating the call would only send them again. */
+  isPatient?: boolean | undefined;
 }
 
 /** The longer time limit that a transfer uses after nodes were too slow. */
@@ -59,7 +69,7 @@ export class Operation<Kind extends ResponseKind> implements Sleeper {
   slot = -1;
   /** The node to try first. After a success, the node that answered. */
   node: string | undefined;
-  /** Whether the operation frees what a cancelled call has left behind, and so may run while the client closes. */
+  /** Whether the operation is needed to free what a cancelled call has left behind, and so may run while the client closes. */
   isCleanup = false;
   /** After a success: whether another attempt may have been applied too. The failed items of a batch are then in doubt. */
   hadDoubt = false;
@@ -73,6 +83,7 @@ export class Operation<Kind extends ResponseKind> implements Sleeper {
   readonly #session: Session | undefined;
   /** The caller says that an earlier call may have applied this operation. */
   readonly #isRepeat: boolean;
+  readonly #isPatient: boolean;
   readonly #begunAt = performance.now();
   readonly #result = Promise.withResolvers<Response>();
   #timeoutMs: number;
@@ -100,6 +111,7 @@ export class Operation<Kind extends ResponseKind> implements Sleeper {
     this.#signal = call.signal;
     this.#session = call.session;
     this.#isRepeat = target?.options.retry ?? false;
+    this.#isPatient = call.isPatient ?? false;
     this.#timeoutMs = call.timeoutMs ?? cluster.timeoutMs;
     this.#endsAt = this.#begunAt + this.#timeoutMs + (isBulk(request) ? TRANSMISSION_MS : 0);
   }
@@ -127,7 +139,8 @@ export class Operation<Kind extends ResponseKind> implements Sleeper {
     if (this.#isOver) return;
     const isInDoubt = this.#finish();
     const error = reason ?? this.#history?.verdict(this.#cluster.topology.nameOf) ?? this.#timeout();
-    if (!reason && this.#failedBatch && !isInDoubt) return this.#result.resolve(this.#failedBatch);
+    this.hadDoubt = isInDoubt;
+    if (!reason && this.#failedBatch) return this.#result.resolve(this.#failedBatch);
     const operation = this.#options?.operation;
     const told = isInDoubt ? inDoubt(error, operation ?? Buffer.alloc(16)) : error;
     if (this.#bucket !== undefined && !reason) {
@@ -140,9 +153,7 @@ export class Operation<Kind extends ResponseKind> implements Sleeper {
   }
 
   wake(now: number): void {
-    for (const attempt of this.#inFlight) {
-      if (attempt.allowForLink(now, this.#endsAt)) this.#nextAt = Math.max(this.#nextAt, now + SILENCE_MS);
-    }
+    this.#allowForLink(now);
     for (const attempt of this.#inFlight.filter(({ dueAt }) => dueAt + GRACE_MS <= now)) {
       if (!this.#inFlight.includes(attempt)) continue;
       attempt.connection.cancel(attempt);
@@ -173,9 +184,9 @@ export class Operation<Kind extends ResponseKind> implements Sleeper {
     const response = answer.kind === "InSession" ? answer.response : answer;
     if (response.kind === "Error") return this.#onRefusal(attempt, response.error);
     if (response.kind !== this.#kind) return this.#onUnusable(attempt, unexpected(response.kind, this.#kind));
-    if (answer.kind === "InSession" && this.#session) this.#session.token = Buffer.from(answer.session);
+    if (answer.kind === "InSession" && this.#session) this.#session.token = copyOf(answer.session);
     const failure = batchFailure(response);
-    if (failure === undefined || (this.#failedBatch && needsOtherRule(failure))) return this.#succeed(attempt, response);
+    if (failure === undefined) return this.#succeed(attempt, response);
     // The caller gets this answer if no other node does better.
     this.#failedBatch = response;
     this.#onRefusal(attempt, failure);
@@ -198,6 +209,17 @@ export class Operation<Kind extends ResponseKind> implements Sleeper {
 
   #timeout(): TimeoutError {
     return new TimeoutError(`No node answered within ${this.#timeoutMs} ms.`);
+  }
+
+  /** Delays the hedge and the end of each attempt whose bytes are moving. */
+  #allowForLink(now: number): void {
+    const isPatient = this.#isPatient;
+    const traffic = { isLinkBusy: this.#cluster.isReceiving(now), isPatient, stallMs: isBulk(this.#request) ? BULK_HEDGE_MS : PROGRESS_MS };
+    for (const attempt of this.#inFlight) {
+      if (!attempt.allowForLink(now, isPatient ? Infinity : this.#endsAt, traffic)) continue;
+      this.#nextAt = Math.max(this.#nextAt, now + SILENCE_MS);
+      if (isPatient) this.#endsAt = Math.max(this.#endsAt, now + this.#timeoutMs);
+    }
   }
 
   #begin(): void {
@@ -224,7 +246,7 @@ export class Operation<Kind extends ResponseKind> implements Sleeper {
   #tryNext(now: number): void {
     const { membership } = this.#cluster;
     this.#nextAt = Infinity;
-    membership.refreshIfDoubted();
+    membership.refreshIfSuspect(now);
     const owner = this.#rounds === 0 ? membership.topology.firstOwner(this.#request) : undefined;
     const connection = owner === undefined ? undefined : membership.ready(owner, this.#purpose);
     if (connection) return this.#send(connection, now);
@@ -264,6 +286,8 @@ export class Operation<Kind extends ResponseKind> implements Sleeper {
     const hedgeAt = now + (isBulk(this.#request) ? BULK_HEDGE_MS : hedging.delayMs);
     if (this.#rounds < this.#mostRounds && this.#mayHedge()) this.#nextAt = hedgeAt;
     this.#wait();
+    // Behind megabytes, a dropped connection would look like a slow link. If this small request gets no answer, it closes the connection.
+    if (isBulk(this.#request) && connection.isIdleSince(now - IDLE_MS)) void orError(connection.ask(PROBE, BULK_HEDGE_MS));
     attempt.send(this.#request.kind === "PutPiece");
   }
 

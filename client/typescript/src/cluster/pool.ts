@@ -45,10 +45,10 @@ export class Pool {
     return this.#closing.signal;
   }
 
-  /** Takes over a connection to an endpoint. Returns the node's connection, which may be an older one with requests in flight. */
-  adoptSeed(connection: Connection, seed: Endpoint): Connection {
+  /** Takes over a connection to an endpoint, unless its node already has one. */
+  adoptSeed(connection: Connection, seed: Endpoint): void {
     this.#seeds.set(connection, seed);
-    return this.#adopt(connection, "requests");
+    this.#adopt(connection, "requests");
   }
 
   #adopt(connection: Connection, purpose: Purpose): Connection {
@@ -65,6 +65,11 @@ export class Pool {
   ready(node: string, purpose: Purpose): Connection | undefined {
     const connection = this.#links[purpose].get(node)?.connection;
     return connection?.isOpen ? connection : undefined;
+  }
+
+  /** Whether a large answer is arriving on any connection. */
+  isReceiving(now: number): boolean {
+    return Object.values(this.#links).some((links) => links.values().some(({ connection }) => connection?.isReceiving(now)));
   }
 
   /** Connects to a member. Unless the caller insists, this waits only briefly, because other nodes can coordinate too. */

@@ -46,7 +46,8 @@ export function lacksHolders(failure: Failure): boolean {
 /** The failure that all items of a batch share, if it suggests that the node is cut off from the others. */
 export function batchFailure(response: Response): Failure | undefined {
   if (response.kind !== "BatchPut" && response.kind !== "BatchGet" && response.kind !== "BatchState") return undefined;
-  const isSuspect = response.kind === "BatchPut" ? needsOtherRule : (failure: Failure) => failure.kind === "Unavailable";
+  const isSuspect = (failure: Failure) =>
+    unwrapped(failure).kind === "Unavailable" || (response.kind === "BatchPut" && needsOtherRule(failure));
   const { outcomes } = response.body;
   const [first] = outcomes;
   return first?.kind === "Failed" && outcomes.every((each) => each.kind === "Failed" && isSuspect(each.error)) ? first.error : undefined;

@@ -4,7 +4,16 @@ import type { Bucket, Node, Request, Settings, TopologyDone } from "../wire/mess
 import { Layout, type Table } from "./layout.ts";
 import { keyOf, partOf } from "./requests.ts";
 
+/** The node that has reported a topology, and the connection to it. */
+export interface Source {
+  node: string;
+  isPlain: boolean;
+  hasCatalog: boolean;
+  roundTripMs: number;
+}
+
 export class Topology {
+  readonly source: Source;
   readonly nodes: Map<string, Node>;
   readonly buckets: Map<string, Settings>;
   readonly layout: Layout | undefined;
@@ -13,7 +22,8 @@ export class Topology {
   readonly #generation: bigint;
   readonly #version: bigint;
 
-  constructor(told: TopologyDone, buckets: Bucket[]) {
+  constructor(told: TopologyDone, buckets: Bucket[], source: Source) {
+    this.source = source;
     this.nodes = new Map(told.nodes.map((node) => [node.id, node]));
     this.buckets = new Map(buckets.map((bucket) => [bucket.name, bucket.settings]));
     this.layout = Layout.parse(told.layout);
@@ -36,6 +46,11 @@ export class Topology {
   /** Whether `other` is from an initial member that has forgotten later owners with its disk. */
   isForgottenIn(other: Topology): boolean {
     return other.hasFirstLayout && !this.hasFirstLayout && !this.owners.every((owner) => other.nodes.has(owner));
+  }
+
+  /** Whether this is a first layout from one of these members that lacks another of them. */
+  hasForgotten(members: string[]): boolean {
+    return this.hasFirstLayout && members.includes(this.source.node) && !members.every((member) => this.nodes.has(member));
   }
 
   /** Whether the node that gave this topology reaches most of the members. */

@@ -106,17 +106,37 @@ export async function readConfigFile(path: string): Promise<ConfigFile> {
   };
 }
 
-/** The other members that `kv` has saved for this file, unless its endpoints were edited since. */
-export async function rememberedMembers({ path, endpoints, identity }: ConfigFile): Promise<Endpoint[]> {
-  if (identity === undefined) return [];
-  const isConfigured = (endpoint: Endpoint) => endpoints.some((each) => isSameEndpoint(each, endpoint));
+/** The content of `config.toml.members`. */
+export interface Remembered {
+  path: string;
+  members: Endpoint[];
+  /** Whether the cluster has changed its first layout. */
+  hasLaterLayout: boolean;
+}
+
+/** What `kv` has saved for this file, unless its endpoints were edited since. */
+export async function readRemembered({ path: configPath, endpoints, identity }: ConfigFile): Promise<Remembered | undefined> {
+  if (identity === undefined) return undefined;
   try {
-    const saved = await readToml(`${await realpath(path)}.members`);
+    const path = `${await realpath(configPath)}.members`;
+    const saved = await readToml(path);
     const configured = endpointsIn(saved.configured, path);
-    if (configured.length !== endpoints.length || !configured.every(isConfigured)) return [];
-    return endpointsIn(saved.members, path).filter((each) => each.node !== undefined && each.transport === "tls" && !isConfigured(each));
+    if (configured.length !== endpoints.length || !configured.every((each) => isAmong(endpoints, each))) return undefined;
+    const members = endpointsIn(saved.members, path).filter((each) => each.node !== undefined && each.transport === "tls");
+    return { path, members, hasLaterLayout: saved.has_later_layout === true };
   } catch {
     // The file is only a cache.
-    return [];
+    return undefined;
   }
+}
+
+/** The configured and remembered endpoints, in the order to try them. Former members come last. */
+export function withRemembered(configured: Endpoint[], members: Endpoint[]): Endpoint[] {
+  const isFormer = ({ node }: Endpoint) => node !== undefined && !members.some((member) => member.node === node);
+  const added = members.filter((member) => !isAmong(configured, member));
+  return [...configured.filter((each) => !isFormer(each)), ...added, ...configured.filter(isFormer)];
+}
+
+function isAmong(endpoints: Endpoint[], endpoint: Endpoint): boolean {
+  return endpoints.some((each) => isSameEndpoint(each, endpoint));
 }

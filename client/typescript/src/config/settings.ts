@@ -5,7 +5,16 @@
 import { checkTimeout, isPlainObject, toList } from "../arguments.ts";
 import { ArgumentError } from "../errors.ts";
 import { addressOf, type Endpoint, isLoopback, isSameEndpoint, parseEndpoints } from "./endpoint.ts";
-import { checkIsAbsent, type ConfigFile, defaultConfigPath, isFile, readConfigFile, rememberedMembers } from "./file.ts";
+import {
+  checkIsAbsent,
+  type ConfigFile,
+  defaultConfigPath,
+  isFile,
+  readConfigFile,
+  readRemembered,
+  type Remembered,
+  withRemembered,
+} from "./file.ts";
 import { Identity, type Pem } from "./identity.ts";
 import { bare, decodeText, readText, redacted } from "./text.ts";
 
@@ -34,7 +43,7 @@ export interface ConnectOptions {
   cluster?: string | undefined;
   /** The default time limit of a request, retries included: 1 to 60,000. The default is 10,000. It does not limit connecting. */
   timeoutMs?: number | undefined;
-  /** Aborts connecting, in which each endpoint has 2 seconds to answer. It has no effect afterwards. */
+  /** Aborts connecting, in which each endpoint has 2 seconds for each step. It has no effect afterwards. */
   signal?: AbortSignal | undefined;
 }
 
@@ -43,6 +52,8 @@ export interface Settings {
   seeds: Endpoint[];
   /** The source of the seeds, for error messages. */
   origin: string;
+  /** What `kv` has saved beside the config file. */
+  remembered: Remembered | undefined;
   identity: Identity | undefined;
   token: string;
   cluster: string | undefined;
@@ -99,11 +110,11 @@ async function findFile({ configFile }: ConnectOptions, variables: NodeJS.Proces
   return path !== undefined && (await isFile(path)) ? await readConfigFile(path) : undefined;
 }
 
-async function findSeeds(options: ConnectOptions, variables: NodeJS.ProcessEnv, file: ConfigFile | undefined) {
+async function findSeeds(options: ConnectOptions, variables: NodeJS.ProcessEnv, file: ConfigFile | undefined, members: Endpoint[]) {
   if (options.endpoints !== undefined) return { seeds: endpointsOf(options.endpoints), origin: "the options" };
   const variable = bare(variables.KVORUM_ENDPOINTS ?? "");
   if (variable !== "") return { seeds: endpointsOfVariable(variable), origin: "KVORUM_ENDPOINTS" };
-  if (file?.endpoints.length) return { seeds: [...file.endpoints, ...(await rememberedMembers(file))], origin: file.path };
+  if (file?.endpoints.length) return { seeds: withRemembered(file.endpoints, members), origin: file.path };
   const path = defaultConfigPath(variables);
   if (file === undefined && path !== undefined) await checkIsAbsent(path);
   return { seeds: parseEndpoints(DEV_ENDPOINTS), origin: DEV_ORIGIN };
@@ -144,7 +155,8 @@ export async function resolveSettings(options: ConnectOptions, environment: Node
   // A program that names its endpoints does not depend on the environment.
   const variables = options.endpoints === undefined ? environment : {};
   const file = await findFile(options, variables);
-  const found = await findSeeds(options, variables, file);
+  const remembered = file && (await readRemembered(file));
+  const found = await findSeeds(options, variables, file, remembered?.members ?? []);
   const seeds = found.seeds.map((seed) => completed(seed, file));
   if (seeds.length === 0) throw new ArgumentError(`There is no endpoint in ${found.origin}. Name a node as HOST:PORT.`);
   // The file's own seeds include the members that kv has remembered for it.
@@ -164,6 +176,7 @@ export async function resolveSettings(options: ConnectOptions, environment: Node
     // With an authority from the options, any node at such an address could belong to another cluster than the file's token.
     seeds: options.tls === undefined ? [...seeds, ...withoutAddedIds(found.seeds, seeds)] : seeds,
     origin: found.origin,
+    remembered: found.origin === DEV_ORIGIN ? undefined : remembered,
     identity: options.tls === undefined ? file?.identity : identityOf(options.tls, file, options.token === undefined ? trusted : undefined),
     token,
     cluster: options.cluster ?? trusted?.cluster,

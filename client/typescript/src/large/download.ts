@@ -10,7 +10,8 @@ import type { Cluster } from "../cluster/cluster.ts";
 import type { Call } from "../cluster/operation.ts";
 import { AbortError, ArgumentError } from "../errors.ts";
 import { errorOf } from "../failures.ts";
-import type { Version } from "../results.ts";
+import { copyOf } from "../memory.ts";
+import { EMPTY, type Version } from "../results.ts";
 import type { Part } from "../wire/messages.ts";
 import { INLINE_BYTES, partHash, pieceBytes, PIECES_IN_FLIGHT } from "./pieces.ts";
 
@@ -50,6 +51,9 @@ export async function* piecesOf(location: Location, version: Version, call: Call
   const { upload, parts } = version.manifest;
   const stop = new AbortController();
   const signal = call.signal ? AbortSignal.any([call.signal, stop.signal]) : stop.signal;
+  // The get of a small value must not wait for downloads.
+  const isLarge = version.size > INLINE_BYTES;
+  const isPatient = isLarge || call.isPatient;
   const ranges = rangesOf(parts, start, end);
   const asked: (Range & { answer: Promise<{ bytes: Buffer }> })[] = [];
   let hashes: Uint8Array[] | undefined;
@@ -57,7 +61,8 @@ export async function* piecesOf(location: Location, version: Version, call: Call
     for (;;) {
       for (let range; asked.length < PIECES_IN_FLIGHT && (range = ranges.next().value);) {
         const body = { bucket, key, upload, ...range, options: toOptions(), unverified: false };
-        const answer = cluster.call({ kind: "GetRange", body }, "Range", { signal, timeoutMs: call.timeoutMs });
+        const read = () => cluster.call({ kind: "GetRange", body }, "Range", { signal, timeoutMs: call.timeoutMs, isPatient });
+        const answer = isLarge ? cluster.ranges.run(signal, read) : read();
         // The range may fail before it is awaited.
         answer.catch(() => {});
         asked.push({ ...range, answer });
@@ -79,7 +84,9 @@ export async function* piecesOf(location: Location, version: Version, call: Call
 /** With versioning or `inlineBytes`, a small value may be stored like a large one. This fetches its bytes. */
 export async function inlined(location: Location, version: Version, call: Call): Promise<Version> {
   if (version.manifest === null || version.size > INLINE_BYTES) return version;
-  return { ...version, value: Buffer.concat(await Array.fromAsync(piecesOf(location, version, call))), manifest: null };
+  const [first = EMPTY, ...rest] = await Array.fromAsync(piecesOf(location, version, call));
+  const value = rest.length === 0 ? first : copyOf(Buffer.concat([first, ...rest]));
+  return { ...version, value, manifest: null };
 }
 
 /** A stream of the pieces. Destroying it aborts the signal, so that no request outlasts it. */

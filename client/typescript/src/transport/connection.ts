@@ -2,6 +2,7 @@
 
 import type { OnReadOpts, Socket } from "node:net";
 import { performance } from "node:perf_hooks";
+import { setImmediate } from "node:timers";
 import { ArgumentError, ConnectionError, KvorumError, ProtocolError, TimeoutError } from "../errors.ts";
 import { errorOf, tooLarge } from "../failures.ts";
 import { within } from "../waiting.ts";
@@ -19,6 +20,18 @@ export const SILENCE_MS = 300;
 /** A large frame counts as moving for this long after its last progress. The kernel hides the progress of what it has buffered. */
 export const PROGRESS_MS = 2000;
 
+/** The slowest link that is allowed for, in bytes per millisecond: 2 Mbit/s. */
+export const SLOW_LINK_RATE = 250;
+
+/** The share of such a link that one of the usual three connections gets. */
+const SHARED_LINK_RATE = SLOW_LINK_RATE / 3;
+
+/** A connection is closed if requests are given up after this long without a byte, on top of the time for sending the first. */
+const HANG_MS = 1000;
+
+/** A greeting that took longer was held up by something else than distance. */
+const LONGEST_ROUND_TRIP_MS = 1000;
+
 export const NO_GREETING = "the connection ended before the greeting";
 
 const PROTOCOL = 1;
@@ -30,6 +43,10 @@ const received = Buffer.allocUnsafeSlow(256 * 1024);
 export interface Exchange {
   /** Set by the connection when it sends the request. It is 0 until then. */
   requestId: number;
+  /** The end of the request's frame among the connection's bytes, which the connection sets too. */
+  endByte: number;
+  /** By `performance.now()`. */
+  readonly begunAt: number;
   /** Called at the moment of sending, so that the request has the current deadline. */
   request(hasWaited: boolean): Request;
   /** An error means that the request could not be encoded, or that its response could not be decoded. */
@@ -46,8 +63,12 @@ export class Connection {
   knowsOwners = false;
   /** When the last bytes arrived, by `performance.now()`. They may be only part of a response. */
   heardAt = 0;
-  /** The bytes of all frames so far. */
-  sentBytes = 0;
+  /** The time that the greeting took. */
+  roundTripMs = 0;
+  /** An answer proves the arrival of all bytes up to the end of its request. */
+  confirmedBytes = 0;
+  /** When `confirmedBytes` last grew. */
+  confirmedAt = 0;
   isOpen = true;
   readonly isPlain: boolean;
   readonly socket: Socket;
@@ -59,7 +80,10 @@ export class Connection {
   /** The requests that wait in the client until the node has room. */
   readonly #queued = new Set<Exchange>();
   #greeting: PromiseWithResolvers<NodeGreeting> | undefined;
-  #confirmedBytes = 0;
+  /** The bytes of all frames so far. */
+  #sentBytes = 0;
+  /** When the first request since the last received byte is overdue, even if it was cancelled. */
+  #hangsAt = Infinity;
   /** The times of a recently answered request. */
   #sampleBegunAt = -Infinity;
   #sampleAnsweredAt = -Infinity;
@@ -71,6 +95,7 @@ export class Connection {
   constructor(createSocket: (onread: OnReadOpts) => Socket) {
     const callback = (length: number) => {
       this.heardAt = performance.now();
+      this.#hangsAt = Infinity;
       try {
         this.#reader.push(received.subarray(0, length));
       } catch (error) {
@@ -94,7 +119,9 @@ export class Connection {
     this.#greeting = Promise.withResolvers();
     const hello = { protocolMin: PROTOCOL, protocolMax: PROTOCOL, features: BigInt(FEATURES), auth: Buffer.from(token) };
     this.#push(encodeBody(0, encodeClientGreeting({ kind: "Hello", body: hello })));
+    const begunAt = performance.now();
     const greeting = await this.#greeting.promise;
+    this.roundTripMs = Math.min(performance.now() - begunAt, LONGEST_ROUND_TRIP_MS);
     if (greeting.kind === "Refused") throw errorOf(greeting.error);
     const welcome = greeting.body;
     if (welcome.protocol !== PROTOCOL) throw new Error(`it chose protocol version ${welcome.protocol}`);
@@ -105,29 +132,19 @@ export class Connection {
     return welcome;
   }
 
-  /** Whether a large answer is arriving, behind which the others wait. */
+  /** Whether a large answer is arriving, which may fill the link. */
   isReceiving(now: number): boolean {
-    return this.#reader.isInLargeFrame && now - this.heardAt < PROGRESS_MS;
-  }
-
-  /** The bytes that may still be on their way to the node. */
-  get unconfirmedBytes(): number {
-    return this.sentBytes - this.#confirmedBytes;
-  }
-
-  /** Notes the answer to a request, which proves the arrival of all bytes up to its end. */
-  confirm(endByte: number, begunAt: number): void {
-    this.#confirmedBytes = Math.max(this.#confirmedBytes, endByte);
-    if (begunAt < this.#sampleAnsweredAt + SILENCE_MS) return;
-    // The node has had the requests before the sample for that long, and their answers would have come before this one.
-    this.#overtakenBefore = this.#sampleBegunAt;
-    this.#sampleBegunAt = begunAt;
-    this.#sampleAnsweredAt = this.heardAt;
+    return this.isOpen && this.#reader.isInLargeFrame && now - this.heardAt < PROGRESS_MS;
   }
 
   /** Whether an unanswered request is held up in the node, and not on the link. */
   isOvertaken(begunAt: number): boolean {
     return begunAt < this.#overtakenBefore;
+  }
+
+  /** Whether no request is in flight, and nothing has arrived since `time`. */
+  isIdleSince(time: number): boolean {
+    return this.#sent.size === 0 && this.heardAt < time;
   }
 
   supports(features: number): boolean {
@@ -140,11 +157,13 @@ export class Connection {
     else this.#transmit(exchange, false);
   }
 
-  /** Forgets an exchange. A late response to it is dropped. */
+  /** Forgets an exchange, and closes the connection if it hangs. A late response to the exchange is dropped. */
   cancel(exchange: Exchange): void {
     // One signal may cancel many requests. Those that wait must not be sent in between, which would leave them in doubt.
     if (this.#sent.take(exchange.requestId)) queueMicrotask(() => this.#useRoom());
     else this.#queued.delete(exchange);
+    // If the program has blocked the event loop, the bytes that arrived meanwhile must be read first.
+    if (this.#hangs) setImmediate(() => this.#hangs && this.close());
   }
 
   /** Sends one request without retries, and returns its response. */
@@ -153,6 +172,8 @@ export class Connection {
     const { promise, resolve, reject } = Promise.withResolvers<Response>();
     const exchange: Exchange = {
       requestId: 0,
+      endByte: 0,
+      begunAt: performance.now(),
       request: () => request,
       onAnswer: (answer) => (answer instanceof KvorumError ? reject(answer) : resolve(answer)),
       onLost: () => reject(new ConnectionError("The connection ended before the answer.")),
@@ -182,6 +203,10 @@ export class Connection {
     this.#queued.clear();
   }
 
+  get #hangs(): boolean {
+    return performance.now() >= this.#hangsAt;
+  }
+
   #transmit(exchange: Exchange, hasWaited: boolean): void {
     const requestId = this.#sent.add(exchange);
     const body = frameOf(requestId, exchange.request(hasWaited));
@@ -190,12 +215,16 @@ export class Connection {
       exchange.onAnswer(body);
       return;
     }
-    exchange.requestId = requestId;
     this.#push(body);
+    exchange.requestId = requestId;
+    exchange.endByte = this.#sentBytes;
+    if (this.#hangsAt !== Infinity) return;
+    const sendingMs = (this.#sentBytes - this.confirmedBytes) / SHARED_LINK_RATE;
+    this.#hangsAt = (hasWaited ? performance.now() : exchange.begunAt) + sendingMs + this.roundTripMs + HANG_MS;
   }
 
   #push(body: Uint8Array): void {
-    this.sentBytes += this.#writer.push(body);
+    this.#sentBytes += this.#writer.push(body);
   }
 
   #useRoom(): void {
@@ -218,8 +247,21 @@ export class Connection {
     }
     const exchange = this.#sent.take(requestId);
     if (exchange === undefined) return;
+    this.#confirm(exchange);
     exchange.onAnswer(answerIn(choice));
     this.#useRoom();
+  }
+
+  #confirm({ endByte, begunAt }: Exchange): void {
+    if (endByte > this.confirmedBytes) {
+      this.confirmedBytes = endByte;
+      this.confirmedAt = this.heardAt;
+    }
+    if (begunAt < this.#sampleAnsweredAt + SILENCE_MS) return;
+    // The node has had the requests before the sample for that long, and their answers would have come before this one.
+    this.#overtakenBefore = this.#sampleBegunAt;
+    this.#sampleBegunAt = begunAt;
+    this.#sampleAnsweredAt = this.heardAt;
   }
 }
 

@@ -7,14 +7,17 @@ import { connect as connectTls, type ConnectionOptions, TLSSocket } from "node:t
 import { addressOf, type Endpoint, isLoopback } from "../config/endpoint.ts";
 import { certifiedNode, type Identity, serverName } from "../config/identity.ts";
 import { ConnectionError, RequestError } from "../errors.ts";
-import { errorOf, NOT_READ } from "../failures.ts";
+import { errorOf, isFinalRefusal, NOT_READ } from "../failures.ts";
 import { timeLimit } from "../waiting.ts";
 import type { AccessRefusal } from "../wire/messages.ts";
 import { MalformedError } from "../wire/read.ts";
 import { Connection, NO_GREETING } from "./connection.ts";
 
-/** How long opening a connection may take, including the greeting, once the address is known. */
+/** How long each step of opening a connection may take: TCP, TLS and the greeting. TLS may need two round trips. */
 export const CONNECT_MS = 2000;
+
+/** An idle connection is probed this often, so that a NAT or firewall keeps it, and a dropped one is closed. */
+const KEEP_ALIVE_MS = 15_000;
 
 /** A resolver waits five seconds for each name server that is down. */
 const LOOKUP_MS = 12_000;
@@ -120,17 +123,17 @@ async function open(
   const abort = () => socket.destroy(new Error(CANCELLED));
   const limit = (ms: number, missing: string) => timeLimit(ms, () => socket.destroy(new Error(`no ${missing} within ${ms} ms`)));
   let timer = isIP(endpoint.host) === 0 ? limit(LOOKUP_MS, "address for the name") : limit(CONNECT_MS, "answer");
-  const onLookup = () => {
+  const beginStep = () => {
     clearTimeout(timer);
     timer = limit(CONNECT_MS, "answer");
   };
-  socket.once("lookup", onLookup);
+  socket.once("lookup", beginStep).once("connect", beginStep).once("secureConnect", beginStep);
   signal.addEventListener("abort", abort);
   try {
     const isSecure = socket instanceof TLSSocket;
     await (isSecure ? handshake(socket) : once(socket, "connect"));
     if (!isSecure && !isLoopback(socket.remoteAddress ?? "")) throw new Error("plaintext is allowed only on loopback");
-    socket.setNoDelay();
+    socket.setNoDelay().setKeepAlive(true, KEEP_ALIVE_MS);
     const expected = (isSecure ? certifiedNode(socket.getPeerCertificate()) : undefined) ?? endpoint.node;
     const { node } = await connection.greet(token);
     if (expected !== undefined && node !== expected) throw new Error(`another node answered: ${node}`);
@@ -142,7 +145,7 @@ async function open(
     throw isForeign && connection.isPlain ? new Error(NO_PLAINTEXT) : error;
   } finally {
     clearTimeout(timer);
-    socket.off("lookup", onLookup);
+    socket.off("lookup", beginStep).off("connect", beginStep).off("secureConnect", beginStep);
     signal.removeEventListener("abort", abort);
   }
 }
@@ -151,6 +154,6 @@ async function open(
 export function unreachable(summary: string, failures: ConnectionError[]): ConnectionError {
   const refusals = failures.flatMap((failure) => failure.refusal ?? []);
   const reasons = failures.map((failure) => failure.message.replace(/\.$/, ""));
-  const refusal = refusals.find((each) => each.code === "Unauthenticated") ?? refusals[0];
+  const refusal = refusals.find(isFinalRefusal) ?? refusals.find((each) => each.code === "Unauthenticated") ?? refusals[0];
   return new ConnectionError(`${summary}${reasons.length > 0 ? ": " : ""}${reasons.join("; ")}.`, refusal);
 }

@@ -3,9 +3,10 @@
 // Polls and scans only name the keys that may have changed. Their state comes from strict reads, one at a time for each key.
 
 import type { Cluster } from "../cluster/cluster.ts";
+import type { Call } from "../cluster/operation.ts";
 import type { Body, ResponseKind } from "../cluster/requests.ts";
 import { AbortError, type KvorumError } from "../errors.ts";
-import { failureOf } from "../failures.ts";
+import { failureOf, needsMajority } from "../failures.ts";
 import { orError } from "../waiting.ts";
 import type { Request } from "../wire/messages.ts";
 import type { Digests, KeyText } from "./digests.ts";
@@ -26,6 +27,8 @@ export class Feed {
   readonly prefix: Buffer;
   /** Aborted when the watch ends. */
   readonly signal: AbortSignal;
+  /** How the watch makes its calls. */
+  readonly patience: Call;
   /** The digest of each key's last read. */
   readonly digests: Digests;
   readonly expiries = new Expiries();
@@ -41,8 +44,8 @@ export class Feed {
   hasGap = true;
   hasPositions = false;
   hasScanned = false;
-  /** A node has answered a poll, so all members support watches. */
-  isSupported = false;
+  /** A node has answered a poll. So the bucket and the token were valid, and all members support watches. */
+  isRunning = false;
 
   #progress: PromiseWithResolvers<void> | undefined;
 
@@ -52,6 +55,7 @@ export class Feed {
     this.prefix = prefix;
     this.digests = digests;
     this.signal = signal;
+    this.patience = { signal, isPatient: true };
     signal.addEventListener("abort", () => this.notify());
   }
 
@@ -84,12 +88,13 @@ export class Feed {
   }
 
   call<Kind extends ResponseKind>(request: Request, kind: Kind): Promise<Body<Kind> | KvorumError> {
-    return orError(this.cluster.call(request, kind, { signal: this.signal }));
+    return orError(this.cluster.call(request, kind, this.patience));
   }
 
-  /** Records an error that may pass, and throws any other. */
+  /** Records an error that may pass, and throws any other. The poller finds out whether a majority shares an error that needs one. */
   delay(subject: KeyText | symbol, error: KvorumError): void {
-    if (this.signal.aborted || this.isEndedBy(error)) throw error;
+    const needsPolls = this.isRunning && needsMajority(error);
+    if (this.signal.aborted || (this.isEndedBy(error) && !needsPolls)) throw error;
     this.delays.set(subject, error);
   }
 
@@ -98,6 +103,6 @@ export class Feed {
     if (failure?.kind !== "OldNode") return failure !== undefined && PERMANENT.includes(failure.kind);
     // A node with a new disk reports the members that it has not met yet as old.
     const isDown = this.cluster.topology.nodes.values().some(({ name, up }) => name === failure.node && !up);
-    return !this.isSupported && !isDown;
+    return !this.isRunning && !isDown;
   }
 }

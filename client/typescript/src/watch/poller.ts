@@ -4,6 +4,7 @@ import { performance } from "node:perf_hooks";
 import { toOptions } from "../arguments.ts";
 import type { Topology } from "../cluster/topology.ts";
 import { ConnectionError, KvorumError } from "../errors.ts";
+import { isFinalRefusal } from "../failures.ts";
 import { orError, sleep, unlessAborted, within } from "../waiting.ts";
 import type { Position, RecentPage } from "../wire/messages.ts";
 import { textOf } from "./digests.ts";
@@ -75,7 +76,7 @@ export class Poller {
     if (answer instanceof KvorumError) return false;
     member.position = answer.position;
     member.heardAt = performance.now();
-    feed.isSupported = true;
+    feed.isRunning = true;
     const keys = answer.keys.map(textOf);
     const isFull = feed.unreadKeys >= CHANGED_KEYS;
     feed.hasGap ||= answer.isGap || (isFull && !keys.every((key) => feed.ready.has(key)));
@@ -83,12 +84,15 @@ export class Poller {
     return answer.hasMore;
   }
 
-  /** A node that is cut off still serves a deleted bucket or a revoked token, so the majority decides. */
+  /** A node that is cut off may serve a deleted bucket, or lack a new one. So the majority decides, unless one node is enough. */
   #checkFailures(failures: KvorumError[]): void {
-    const permanent = failures.filter((failure) => this.#feed.isEndedBy(failure));
+    const feed = this.#feed;
+    const permanent = failures.filter((failure) => feed.isEndedBy(failure));
+    const verdict = permanent.find(isFinalRefusal) ?? (feed.cluster.isMajority(permanent.length) ? permanent[0] : undefined);
+    if (verdict) throw verdict;
     const [error] = [...permanent, ...failures];
-    if (error && (2 * permanent.length > this.#members.size || failures.length === this.#members.size)) this.#feed.delay(POLLS, error);
-    else this.#feed.delays.delete(POLLS);
+    if (error && failures.length === this.#members.size) feed.delay(POLLS, error);
+    else feed.delays.delete(POLLS);
   }
 
   /** Records a delay if silent nodes may hide changes. That check reads the whole layout, so it is not repeated. */

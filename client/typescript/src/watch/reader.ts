@@ -3,10 +3,12 @@
 // Failed reads are retried apart from new ones, so that unavailable keys delay no others.
 
 import { toOptions } from "../arguments.ts";
+import { WATCH_READS_IN_FLIGHT } from "../cluster/cluster.ts";
 import { toCrdt } from "../crdt.ts";
 import { KvorumError } from "../errors.ts";
 import { advised, errorOf, failureOf } from "../failures.ts";
 import { inlined } from "../large/download.ts";
+import { copyOf } from "../memory.ts";
 import { EMPTY, toVersion } from "../results.ts";
 import { orError, sleep } from "../waiting.ts";
 import type { KeyState } from "../wire/messages.ts";
@@ -20,7 +22,6 @@ const BATCH_KEYS = 128;
 const BATCHED_KEYS = 4 * BATCH_KEYS;
 const BATCH_READERS = 32;
 const BATCH_RETRIERS = 4;
-const SINGLE_READERS = 16;
 
 function takeFrom(queue: Set<KeyText>, most: number): KeyText[] {
   const keys = queue.values().take(most).toArray();
@@ -52,7 +53,7 @@ export class Reader {
     return await Promise.all([
       ...Array.from({ length: BATCH_READERS }, () => this.#work(this.#feed.ready, BATCH_KEYS, (keys) => this.#readNew(keys), hasRoom)),
       ...Array.from({ length: BATCH_RETRIERS }, () => this.#work(this.#unavailable, BATCH_KEYS, (keys) => this.#readLater(keys))),
-      ...Array.from({ length: SINGLE_READERS }, () => this.#work(this.#failed, 1, ([key = ""]) => this.#readSingle(key))),
+      ...Array.from({ length: WATCH_READS_IN_FLIGHT }, () => this.#work(this.#failed, 1, ([key = ""]) => this.#readSingle(key))),
     ]);
   }
 
@@ -97,7 +98,8 @@ export class Reader {
   async #readSingle(key: KeyText): Promise<void> {
     const feed = this.#feed;
     const body = { bucket: feed.bucket, key: bytesOf(key), stored: false, options: toOptions(), manifestsThrough: null };
-    const state = await feed.call({ kind: "GetState", body }, "State");
+    const read = () => feed.cluster.call({ kind: "GetState", body }, "State", feed.patience);
+    const state = await orError(feed.cluster.watchReads.run(feed.signal, read));
     const error = state instanceof KvorumError ? state : await orError(this.#deliver(key, state));
     if (error === undefined) return;
     feed.delay(key, error);
@@ -111,8 +113,8 @@ export class Reader {
     feed.expiries.note(key, state);
     const digest = feed.expiries.mixed(key, state.digest);
     if (digest !== (feed.digests.get(key) ?? 0n)) {
-      const location = { cluster: feed.cluster, bucket: feed.bucket, key: bytesOf(key) };
-      const versions = await Promise.all(state.versions.map(({ value }) => inlined(location, toVersion(value), { signal: feed.signal })));
+      const location = { cluster: feed.cluster, bucket: feed.bucket, key: copyOf(bytesOf(key)) };
+      const versions = await Promise.all(state.versions.map(({ value }) => inlined(location, toVersion(value), feed.patience)));
       const crdt = state.merged && toCrdt(state.merged);
       const event = {
         key: location.key,
