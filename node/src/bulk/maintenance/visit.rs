@@ -344,7 +344,12 @@ impl VisitUpload {
         if Planted::StaleCheckClearsMark.is_armed(turn.options.planted) {
             turn.holder.unsettled_mut().begin_check(upload);
         }
+        // This visit may have dropped the last local fragment, and with it the only record of the key.
+        let needs_key = risk != Risk::None && !turn.holder.holds(upload);
         turn.holder.unsettled_mut().end_check(upload, |entry| {
+            if needs_key {
+                entry.key = Some(Box::new(key.detached()));
+            }
             // A fragment that is merely misplaced does not enter the backlog, unless the layout has changed.
             let is_awaited = before.is_some() || risk != Risk::None;
             let is_repaired = matches!(risk, Risk::Waiting | Risk::Repairing);
