@@ -303,6 +303,9 @@ impl Driver {
             Err(error) => return self.refuse(now, (client, request_id), &request, error),
         };
         if Bulk::takes(&request) && knows_bucket {
+            if let Err(error) = self.parts.engine.check_bucket_is_current(now, &request) {
+                return self.refuse(now, (client, request_id), &request, error);
+            }
             let retry_after_ms = RETRY_AFTER_MS;
             let input = BulkInput::Client { client: ClientId(client.0), request_id, request };
             if !self.parts.bulk.try_send(input) {

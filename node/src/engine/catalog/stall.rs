@@ -5,13 +5,15 @@
 //! another node. It keeps serving the other buckets, because deletes may be the only way to free space.
 
 use kvorum_protocol::message::OwnerCause;
-use kvorum_protocol::{Request, RequestError, TokenId};
+use kvorum_protocol::{BucketName, Request, RequestError, TokenId};
 use kvorum_ring::NodeId;
 use kvorum_store::Now;
 
 use crate::catalog::intent::unavailable;
 use crate::engine::Engine;
 use crate::engine::catalog::fail;
+use crate::engine::cluster::view::ClusterView;
+use crate::engine::epochs::Epochs;
 use crate::engine::kernel::machine::{Machine, Progress, Turn};
 use crate::engine::planted::Planted;
 use crate::engine::request::route::RequestContext;
@@ -22,7 +24,27 @@ pub(super) fn stalled(node: NodeId) -> RequestError {
     unavailable(node, OwnerCause::Stalled)
 }
 
+/// Whether this node has learned of a change to one of its buckets, and has not adopted it yet.
+fn has_outdated_settings(view: &ClusterView, epochs: &Epochs, bucket: &BucketName) -> bool {
+    let (Some(adopted), Some(learned)) = (&view.catalog, &epochs.kept().catalog) else {
+        return false;
+    };
+    adopted.buckets.get(bucket).is_some_and(|it| learned.buckets.get(bucket) != Some(it))
+}
+
 impl Engine {
+    /// Checks a request that bypasses the engine, such as one for the parts of a large value.
+    ///
+    /// # Errors
+    /// [`RequestError::Unavailable`] if this node is stalled, and cannot adopt a change to the request's bucket.
+    pub fn check_bucket_is_current(&self, now: Now, request: &Request) -> Result<(), RequestError> {
+        let is_outdated = |bucket| has_outdated_settings(&self.view, &self.epochs, bucket);
+        match self.is_stalled_behind(now) && request.bucket().is_some_and(is_outdated) {
+            true => Err(stalled(self.me)),
+            false => Ok(()),
+        }
+    }
+
     /// Whether this node is stalled, and knows of an edit or an epoch that it cannot adopt.
     pub fn is_stalled_behind(&self, now: Now) -> bool {
         self.epochs.is_stalled(now) && self.epochs.is_ahead_of(&self.view)
@@ -69,14 +91,8 @@ impl RequestContext<'_> {
         let Some(name) = request.bucket().filter(|_| self.epochs.is_ahead_of(self.view)) else {
             return Ok(false);
         };
-        let kept = self.epochs.kept();
-        let is_outdated = match (&self.view.catalog, &kept.catalog) {
-            _ if Planted::UsesOutdatedSettings.is_armed(self.planted) => false,
-            (Some(adopted), Some(learned)) => {
-                adopted.buckets.get(name).is_some_and(|it| learned.buckets.get(name) != Some(it))
-            }
-            _ => false,
-        };
+        let is_outdated = has_outdated_settings(self.view, self.epochs, name)
+            && !Planted::UsesOutdatedSettings.is_armed(self.planted);
         // In an earlier epoch, the request would reach no other owner.
         self.check_can_adopt_epoch()?;
         if is_outdated {
