@@ -320,6 +320,15 @@ impl Operation {
         matches!(self, Operation::Join { .. } | Operation::Restore { .. })
     }
 
+    /// Whether it removes elements or clears a field. That affects only the changes that its coordinator has seen.
+    pub fn removes(&self) -> bool {
+        match self {
+            Operation::Remove { .. } | Operation::Clear => true,
+            Operation::Fields { changes } => changes.iter().any(|field| field.change.removes()),
+            _ => false,
+        }
+    }
+
     /// Approximate bytes of its arguments.
     pub fn bytes(&self) -> usize {
         let all = |parts: &[Bytes]| parts.iter().map(Bytes::len).sum();

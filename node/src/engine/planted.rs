@@ -330,6 +330,10 @@ planted_bugs! {
     LostOwnersHintDropped = "270-lost-owners-hint-dropped",
     /// Bug 271: a strict delete without a context does not read the key first.
     StrictDeleteUnread = "271-strict-delete-unread",
+    /// Bug 272: a removal from a CRDT does not read the key first, even if it is strict or in a session.
+    RemovalUnread = "272-removal-unread",
+    /// Bug 273: a delete without a context does not read the key first in a session.
+    SessionDeleteUnread = "273-session-delete-unread",
     /// Bug 340: a fragment that cannot be read still counts towards its value's redundancy.
     ReadErrorIgnored = "340-read-error-ignored",
     /// Bug 341: a fragment that was being written when a node requested a check is never checked.

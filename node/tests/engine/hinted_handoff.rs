@@ -84,6 +84,17 @@ fn a_fallback_replaces_what_it_holds_and_not_what_only_owners_have() {
 }
 
 #[test]
+fn a_refused_write_counts_the_fallbacks_that_it_could_reach() {
+    let (mut cluster, key, owners, fallbacks) = six();
+    kill(&mut cluster, &owners[1..]);
+    kill(&mut cluster, &fallbacks[1..]);
+    let mut put = cluster.put_request(&key, "v", Replaces::Latest);
+    put.options.w = Some(3);
+    let refused = error(cluster.call(owners[0], Request::Put(put)));
+    assert!(matches!(refused, RequestError::Unavailable { needed: 3, got: 2, .. }), "{refused}");
+}
+
+#[test]
 fn a_strict_request_counts_owners_only() {
     let (mut cluster, key, owners, fallbacks) = six();
     kill(&mut cluster, &owners[1..]);

@@ -167,6 +167,21 @@ fn an_add_wins_against_a_remove_that_did_not_see_it() {
 }
 
 #[test]
+fn a_strict_remove_covers_the_add_that_its_coordinator_has_missed() {
+    let (mut cluster, owners) = cluster_of(MergeRule::Set);
+    update(&mut cluster, owners[0], add("tea"));
+    cluster.kill(owners[2]);
+    update(&mut cluster, owners[0], add("milk"));
+    cluster.restart(owners[2]);
+    let elements = vec![Bytes::from_static(b"milk")];
+    let mut remove = update_request(&mut cluster, Operation::Remove { elements });
+    remove.options.strict = true;
+    update_done(cluster.call(owners[2], Request::Update(remove)));
+    let elements = vec![Bytes::from_static(b"tea")];
+    assert_eq!(merged(&mut cluster, owners[0]).value, Some(Joined::Set { elements }));
+}
+
+#[test]
 fn what_does_not_fit_the_buckets_rule_is_refused_and_changes_nothing() {
     let refused = RequestError::InvalidArgument { argument: ArgumentKind::Rule };
     let operations = [

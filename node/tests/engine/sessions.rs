@@ -99,6 +99,25 @@ fn a_session_reads_what_it_wrote_through_an_owner_that_was_away() {
 }
 
 #[test]
+fn a_delete_through_an_owner_that_was_away_covers_the_write_of_its_session() {
+    let (mut cluster, owners, mut client) = written_without_the_third();
+    let delete = cluster.delete_request(&key("k"), Replaces::Latest);
+    let response = client.call(&mut cluster, owners[2], Request::Delete(delete));
+    assert!(matches!(response, Response::Put(_)), "{response:?}");
+    assert!(client.read(&mut cluster, owners[0], &key("k")).values.is_empty());
+}
+
+#[test]
+fn a_delete_fails_if_the_write_of_its_session_cannot_be_read() {
+    let (mut cluster, owners, mut client) = written_without_the_third();
+    owners[..2].iter().for_each(|owner| cluster.kill(*owner));
+    let mut delete = cluster.delete_request(&key("k"), Replaces::Latest);
+    delete.options.w = Some(1);
+    let refused = error(client.call(&mut cluster, owners[2], Request::Delete(delete)));
+    assert!(matches!(refused, RequestError::SessionUnmet { .. }), "{refused}");
+}
+
+#[test]
 fn a_version_leaves_the_token_once_all_owners_are_known_to_hold_it() {
     let (mut cluster, owners, mut client) = written_without_the_third();
     client.read(&mut cluster, owners[0], &key("k"));

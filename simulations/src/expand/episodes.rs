@@ -13,7 +13,7 @@ use crate::streams::{Purpose, Stream};
 pub(super) fn replace_plan(plan: &mut Plan) -> bool {
     let mut own = Stream::new(plan.seed, Purpose::Topology, 62);
     let rare = own.below(256);
-    if rare < 5 {
+    if rare < 7 {
         rare_episode(plan, own, rare);
         return true;
     }
@@ -60,6 +60,11 @@ fn rare_episode(plan: &mut Plan, own: Stream, rare: u64) {
         plan.topology.keys = HUNDREDS;
         plan.disk.commit_us = 500;
         script.holds_hundreds_of_keys();
+    } else if rare >= 5 {
+        plan.topology.nodes = 3;
+        plan.rule = script.own.pick(&[Rule::Siblings, Rule::Set, Rule::Map]);
+        plan.sessions = script.own.pick(&[None, Some(32), Some(0)]);
+        script.deletes_at_a_stale_owner(plan.sessions.is_none());
     } else {
         plan.gc = Some(GcPlan { every_ms: 50, rest_ms: 100 });
         match rare {
@@ -215,6 +220,19 @@ impl Episode {
         self.get(80, behind, true);
         self.get(300, writer, true);
         self.get(700, behind, true);
+    }
+
+    /// An owner misses a write, and then coordinates the delete of its key.
+    fn deletes_at_a_stale_owner(&mut self, strict: bool) {
+        for _ in 0..3 {
+            let [writer, _, behind] = self.three();
+            self.put(200, writer, 0);
+            self.fault(200, Fault::restart(behind, 400_000));
+            self.put(50, writer, 0);
+            let replaces = ContextChoice::Latest;
+            self.ask(600, behind, OperationKind::Delete { key: 0, replaces }, strict);
+            self.get(300, writer, strict);
+        }
     }
 
     /// A node outside the preference list forwards a write very late. By then the client has retried it elsewhere and deleted the key, and

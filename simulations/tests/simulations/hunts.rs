@@ -151,6 +151,8 @@ const SEEDS: &[(&str, u64)] = &[
     ("250-map-ignores-clear", 1270),
     ("270-lost-owners-hint-dropped", 239),
     ("271-strict-delete-unread", 651),
+    ("272-removal-unread", 214),
+    ("273-session-delete-unread", 214),
     ("300-blind-set", 1),
     ("301-no-acceptor-check", 181),
     ("302-no-confirmation", 37),
@@ -329,7 +331,7 @@ fn next_find(bug: &str, start_seed: u64, seeds: u64) -> Option<(u64, bool)> {
 fn each_planted_bug_is_found_and_shrunk() {
     let bugs = planted_bugs();
     // Raise this count when you plant a bug, so that none can vanish unnoticed.
-    assert!(bugs.len() >= 268, "planted bugs are missing: {bugs:?}");
+    assert!(bugs.len() >= 270, "planted bugs are missing: {bugs:?}");
     for name in SEEDS.iter().map(|(name, _)| name).chain(BY_HAND) {
         assert!(bugs.contains(name), "{name} is not a planted bug");
     }

@@ -85,12 +85,22 @@ pub(crate) struct Write {
     pub(crate) session: Option<KeySession>,
 }
 
-/// The get that precedes a delete without a context, if the delete is strict or the coordinator's disk has been full.
+/// The get that may precede a delete without a context, or a removal from a CRDT. Both affect only what their coordinator has.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct FirstRead {
-    /// A quorum that overlaps with W.
     pub(crate) r: usize,
-    pub(crate) strict: bool,
+    pub(crate) reason: ReadReason,
+}
+
+/// Why a write reads its key first.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum ReadReason {
+    /// The write must cover every earlier strict write.
+    Strict,
+    /// The coordinator may lack a write that its full disk has refused.
+    FullDisk,
+    /// The write must cover what its session has seen.
+    Session,
 }
 
 #[derive(Clone)]
@@ -271,8 +281,9 @@ impl Put {
             return self.fail(turn, RequestError::DeadlineExceeded);
         }
         if !self.could_reach(turn) {
-            let (needed, got) = (self.copies.needed(), self.copies.owners().possible());
-            let (needed, got, causes) = (small(needed), small(got), self.copies.failures());
+            let needed = small(self.copies.needed());
+            let got = small(self.copies.possible(self.further_fallbacks(turn)));
+            let causes = self.copies.failures();
             return self.fail(turn, RequestError::Unavailable { needed, got, causes });
         }
         if self.awaits_confirmation(turn) {
@@ -455,8 +466,10 @@ impl Machine for Put {
                 };
                 match result.ok().flatten().is_some_and(covers) {
                     true => self.mint(turn),
-                    false if self.reads_strictly() => self.fail_incomplete(turn, None),
-                    false => self.fail(turn, RequestError::DiskFull),
+                    false if self.reads_for(ReadReason::FullDisk) => {
+                        self.fail(turn, RequestError::DiskFull)
+                    }
+                    false => self.fail_incomplete(turn, None),
                 }
             }
             (Phase::Searching, StoreEvent::Durable { .. }) => {

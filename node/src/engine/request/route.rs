@@ -39,7 +39,7 @@ use crate::engine::request::consensus::Consensus;
 use crate::engine::request::forward::{Forward, Relay};
 use crate::engine::request::get::{Get, Read, ReadMode};
 use crate::engine::request::list::{Detail, List, Listing};
-use crate::engine::request::put::{FirstRead, Put, Write};
+use crate::engine::request::put::{FirstRead, Put, ReadReason, Write};
 use crate::engine::request::recent::Recent;
 use crate::engine::request::session::KeySession;
 use crate::engine::request::why::Why;
@@ -265,6 +265,11 @@ impl RequestContext<'_> {
                 if !session.has_room(1) {
                     (write.w, write.sloppy) = (write.w.max(write.bucket_w), false);
                 }
+                if self.removes_what_is_seen(&write.change, &write.replaces)
+                    && !Planted::SessionDeleteUnread.is_armed(self.planted)
+                {
+                    write.first_read.get_or_insert(FirstRead { r: 1, reason: ReadReason::Session });
+                }
                 write.session = Some(KeySession::new(session, write.place.hash));
             }
             Task::Read(read) => {
@@ -461,16 +466,15 @@ impl RequestContext<'_> {
         let (operation, retry, rule) = (options.operation, options.retry, settings.rule);
         let (sloppy, session) = (is_sloppy(options), None);
         let Quorums { r, w, bucket_w } = quorums;
-        let deletes_latest = matches!((&change, &replaces), (Change::Delete, Replaces::Latest));
-        let first_read = if !deletes_latest {
+        let first_read = if !self.removes_what_is_seen(&change, &replaces) {
             None
         } else if options.strict && r + w > place.n() {
             let is_skipped = Planted::StrictDeleteUnread.is_armed(self.planted);
-            (!is_skipped).then_some(FirstRead { r, strict: true })
+            (!is_skipped).then_some(FirstRead { r, reason: ReadReason::Strict })
         } else {
             let r = place.n().saturating_sub(bucket_w) + 1;
             (self.was_full && place.owners.contains(&self.me))
-                .then_some(FirstRead { r, strict: false })
+                .then_some(FirstRead { r, reason: ReadReason::FullDisk })
         };
         Ok(Write {
             place,
@@ -486,6 +490,17 @@ impl RequestContext<'_> {
             sloppy,
             session,
         })
+    }
+
+    /// Whether a write removes only what its coordinator has, and so has no effect on a version that the coordinator has missed.
+    fn removes_what_is_seen(&self, change: &Change, replaces: &Replaces) -> bool {
+        match change {
+            Change::Delete => matches!(replaces, Replaces::Latest),
+            Change::Operation(operation) => {
+                operation.removes() && !Planted::RemovalUnread.is_armed(self.planted)
+            }
+            _ => false,
+        }
     }
 
     fn replaces(

@@ -4,7 +4,7 @@
 //! successors. A write adds its version, unless it is durable on every owner. In a healthy cluster the last owner replies just after the
 //! quorum, so the coordinator waits briefly for it, and the token stays empty.
 
-use kvorum_protocol::message::Response;
+use kvorum_protocol::message::{Request, Response};
 use kvorum_protocol::{Clock, Dot, EncodedSet, Session};
 use kvorum_ring::KeyHash;
 
@@ -83,6 +83,11 @@ impl KeySession {
             Some(_) => self.session.settle(),
             None => {}
         }
+    }
+
+    /// Wraps a request, so that it has the session's guarantees.
+    pub(crate) fn ask(&self, request: Request) -> Request {
+        Request::InSession { session: self.session.token(), request: Box::new(request) }
     }
 
     /// Wraps a response with the updated token.

@@ -216,13 +216,20 @@ impl SloppyQuorum {
 
     /// Whether W can still be reached with this many more fallbacks.
     pub(crate) fn could_reach(&self, fallbacks: usize) -> bool {
+        self.possible(fallbacks) >= self.needed()
+    }
+
+    /// The most copies that can still count, with this many more fallbacks.
+    pub(crate) fn possible(&self, fallbacks: usize) -> usize {
+        if !self.sloppy {
+            return self.owners.possible();
+        }
         let own = self
             .fallbacks
             .as_ref()
             .and_then(|fallbacks| fallbacks.own)
             .map_or(0, |own| usize::from(!matches!(own, Some(Err(_)))));
-        self.owners_suffice()
-            || self.sloppy && self.owners.possible() + own + fallbacks >= self.needed()
+        self.owners.possible() + own + fallbacks
     }
 
     /// Whether no reply is pending.

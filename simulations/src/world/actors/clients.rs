@@ -610,7 +610,10 @@ impl World {
         match answer {
             Response::Get(done) => self.session_read(id, done.context.as_ref()),
             Response::Merged(done) => self.session_read(id, done.context.as_ref()),
-            Response::Put(_) | Response::Update(_) => self.session_wrote(id),
+            Response::Put(_) | Response::Update(_) => {
+                self.check_session_delete(attempt);
+                self.session_wrote(id);
+            }
             Response::BatchPut(batch) => {
                 let done = |outcome: &PutOutcome| matches!(outcome, PutOutcome::Done(_));
                 let ids = batch.outcomes.iter().zip(id..).filter(|(outcome, _)| done(outcome));
@@ -654,6 +657,19 @@ impl World {
         let seen = &self.clients[usize::from(client)].session_state.seen[usize::from(key)];
         let to_list = self.holders.left(key, seen).iter().filter(|it| !is_spread(it)).collect();
         p7_sessions::check_token(oracle, &to_list, &listed)
+    }
+
+    /// Checks that an acknowledged delete without a context covers the writes that its session has seen.
+    fn check_session_delete(&mut self, attempt: Attempt) {
+        let Running { operation, replaces, .. } = &self.running[attempt.slot as usize];
+        let (OperationKind::Delete { key, .. }, Replaces::Latest) = (&operation.kind, replaces)
+        else {
+            return;
+        };
+        let key = *key;
+        let seen = &self.clients[usize::from(operation.client)].session_state.seen;
+        let checked = self.check_delete_covers(operation.id, &seen[usize::from(key)]);
+        self.report(checked, None, Some(key));
     }
 
     fn session_wrote(&mut self, write: WriteId) {

@@ -681,7 +681,8 @@ impl World {
     fn receive_update(&mut self, write: WriteId, done: &UpdateDone) {
         let Some(row) = self.history.row(write) else { return };
         let key = row.key;
-        let checked = self.check_update(key, write, done);
+        let checked =
+            self.check_strict_delete(write).and_then(|()| self.check_update(key, write, done));
         self.report(checked, None, Some(key));
         self.end_row(write, Outcome::Ok);
     }

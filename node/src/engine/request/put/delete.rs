@@ -3,14 +3,16 @@
 //!
 //! A delete without a context covers the versions in the local store. A strict one must cover every earlier strict write, so it first runs
 //! a strict get, and checks that read repair has brought the result here. A node whose disk has been full reads first for every such delete,
-//! and forwards it if the result cannot be stored.
+//! and forwards it if the result cannot be stored. In a session, the get belongs to the session, so that the delete covers what the client
+//! has seen. All this also holds for a CRDT operation that removes elements or clears a field.
 
+use kvorum_protocol::Space;
 use kvorum_protocol::message::{
     ArgumentKind, Get as GetRequest, Request, RequestError, RequestOptions, Response,
 };
 use kvorum_store::StoreRequest;
 
-use super::{Phase, Put};
+use super::{Phase, Put, ReadReason};
 use crate::engine::cluster::view::Place;
 use crate::engine::kernel::machine::{Progress, SubRequest, Turn, error_of, small};
 use crate::engine::request::retry_lookup::{LookupTarget, RetryLookup};
@@ -49,8 +51,8 @@ impl Put {
         self.fail(turn, RequestError::Unavailable { needed, got, causes: self.copies.failures() })
     }
 
-    pub(super) fn reads_strictly(&self) -> bool {
-        self.write.first_read.is_some_and(|it| it.strict)
+    pub(super) fn reads_for(&self, reason: ReadReason) -> bool {
+        self.write.first_read.is_some_and(|it| it.reason == reason)
     }
 
     /// Starts a get of the key, which may use half of the remaining time.
@@ -63,15 +65,21 @@ impl Put {
                 let n = self.write.place.n();
                 Some(small((n + 1).saturating_sub(self.write.bucket_w).max(2).min(n)))
             }
+            // A search needs the bucket's R, because it looks beyond what the session has seen.
+            Phase::Searching if self.reads_for(ReadReason::Session) => None,
             _ => self.write.first_read.map(|it| small(it.r)),
         };
         let options = RequestOptions {
             r,
-            strict: self.reads_strictly(),
+            strict: self.reads_for(ReadReason::Strict),
             ..RequestOptions::new(self.write.operation)
         };
         let get = GetRequest::new(key.bucket.clone(), key.key.clone(), options);
-        let (request, deadline_ns) = (Request::Get(get), turn.now.mono_ns + left_ns / 2);
+        let request = match (&self.write.session, &self.phase) {
+            (Some(session), Phase::Reading { .. }) => session.ask(Request::Get(get)),
+            _ => Request::Get(get),
+        };
+        let deadline_ns = turn.now.mono_ns + left_ns / 2;
         turn.begin(SubRequest { index: 0, request, deadline_ns });
         Progress::Waiting
     }
@@ -82,16 +90,21 @@ impl Put {
             return self.mint(turn);
         }
         let (is_found, is_complete, got, context) = match response {
+            Response::InSession { response, .. } => return self.handle_read(turn, *response),
             Response::Get(done) => (done.is_found(), done.complete, done.owners, done.context),
             Response::Merged(done) => {
                 (done.value.is_some(), done.complete, done.owners, done.context)
             }
             // A plain delete needs no read quorum.
-            _ if matches!(self.phase, Phase::Reading { .. }) && !self.reads_strictly() => {
+            _ if matches!(self.phase, Phase::Reading { .. })
+                && self.reads_for(ReadReason::FullDisk)
+                && self.write.session.is_none() =>
+            {
                 return self.mint(turn);
             }
             other => return self.fail(turn, error_of(other)),
         };
+        let space = if self.is_owner(turn) { Space::Owned } else { Space::Hinted };
         if let Phase::Reading { found } = &mut self.phase {
             let Place { key, hash, .. } = &self.write.place;
             let Some(context) = context.filter(|_| is_found) else { return self.mint(turn) };
@@ -99,7 +112,7 @@ impl Put {
                 return self.fail_incomplete(turn, None);
             };
             *found = Some(clock);
-            turn.store(StoreRequest::Read { token: turn.token, key: key.clone() });
+            turn.store(StoreRequest::Read { token: turn.token, key: key.clone().in_space(space) });
             return Progress::Waiting;
         }
         let argument = ArgumentKind::NothingToDelete;

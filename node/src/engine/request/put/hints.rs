@@ -22,13 +22,15 @@ use crate::peer_message::{PeerHold, PeerMessage};
 impl Put {
     /// Whether enough owners and fallbacks are reachable for W.
     pub(super) fn could_reach(&self, turn: &Turn<'_>) -> bool {
-        if self.copies.owners_suffice() {
-            return true;
-        }
+        self.copies.owners_suffice() || self.copies.could_reach(self.further_fallbacks(turn))
+    }
+
+    /// The number of other fallbacks whose copies could count.
+    pub(super) fn further_fallbacks(&self, turn: &Turn<'_>) -> usize {
         let key = &self.write.place.key;
         let fallbacks = turn.view.fallbacks(key.class, key.partition);
         let others = fallbacks.iter().filter(|node| **node != turn.me && turn.reaches(**node));
-        self.copies.could_reach(self.copies.further_machines(turn.me, others.copied()))
+        self.copies.further_machines(turn.me, others.copied())
     }
 
     /// When to check for silent owners.
