@@ -257,6 +257,15 @@ impl Progress {
         if all > 0.0 { done / all } else { 0.0 }
     }
 
+    /// Explains a fragment backlog that may never end by itself. Holders repair a value only after they have read its key.
+    fn lost_majority(&self) -> Option<String> {
+        let lost = self.nodes.iter().filter(|it| it.role == Role::Lost && it.partitions.after > 0);
+        (self.phase() == "moving_fragments" && lost.count() > 1).then(|| {
+            "a large value whose key has lost its majority waits until the lost nodes are replaced or removed"
+                .to_owned()
+        })
+    }
+
     /// Problems that block the change or reduce redundancy, each with its remedy.
     pub(crate) fn advice(&self) -> Vec<String> {
         let copying = self.cluster.phase == ChangePhase::Copying;
@@ -311,6 +320,7 @@ impl Progress {
             .iter()
             .filter_map(of_node)
             .chain(rebuilding)
+            .chain(self.lost_majority())
             .chain(self.cluster.is_stuck.then(|| stuck.to_owned()))
             .collect()
     }

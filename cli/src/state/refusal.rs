@@ -45,6 +45,10 @@ pub(crate) enum Refusal {
     StillLeaving { names: Vec<String> },
     #[error("no node can leave while large values are unchecked or below full redundancy, as reported by {}", names.join(", "))]
     FragmentsLack { names: Vec<String> },
+    #[error(
+        "some partitions have lost all their owners, and a gateway node may have their last copies from a cancelled change"
+    )]
+    LastCopies { lost: Vec<String> },
     #[error("{name} lacks disk space: it needs {}, and has {} free", units::bytes(*needed_bytes), units::bytes(*free_bytes))]
     NoRoom { name: String, needed_bytes: u64, free_bytes: u64 },
     #[error("bucket {bucket} has {setting} = {needed}, and the cluster would have {}", units::plural(*nodes as u64, "node"))]
@@ -122,6 +126,10 @@ impl Refusal {
             Refusal::StillLeaving { .. } | Refusal::FragmentsLack { .. } => {
                 one("Wait with kv cluster status --wait, then try again.")
             }
+            Refusal::LastCopies { lost } => vec![format!(
+                "First replace or remove the lost nodes, which moves those copies to new owners: kv cluster leave {}",
+                lost.join(" ")
+            )],
             Refusal::NoRoom { .. } => {
                 one("Give it a larger disk or a lower weight, or add more nodes.")
             }

@@ -39,11 +39,24 @@ enum Assessment {
 
 fn evaluate(survey: &Survey, changes: &Changes, lost: &[String]) -> Result<Assessment, Refusal> {
     if let Some(gateways) = leaving_gateways(survey, changes) {
+        check_no_last_copies(survey)?;
         return Ok(Assessment::Gateways(gateways));
     }
     let loss = Some(Loss::of(survey, lost, false)?).filter(|loss| !loss.nodes.is_empty());
     let nodes = loss.as_ref().map(|loss| loss.nodes.clone()).unwrap_or_default();
     Ok(Assessment::Change(loss, plan(survey, changes, &nodes)?.map(Box::new)))
+}
+
+/// Refuses to remove a gateway node while it may have the last copies of a partition, as a new owner in a cancelled change.
+fn check_no_last_copies(survey: &Survey) -> Result<(), Refusal> {
+    let layout = &survey.cluster.layout;
+    let has_cancelled_change = survey.cluster.next_version > layout.name().version + 1;
+    let has_lost_partition = Loss::of(survey, &[], false)?.buckets.iter().any(|it| it.gone > 0);
+    if !has_cancelled_change || !has_lost_partition {
+        return Ok(());
+    }
+    let members = layout.members().iter().map(|member| member.id);
+    Err(Refusal::LastCopies { lost: survey.names(members.filter(|node| survey.is_gone(*node))) })
 }
 
 /// Plans, confirms and commits. The `lost` nodes are declared lost first. `id` identifies a plan that the operator has already approved.
@@ -255,4 +268,27 @@ fn document(survey: &Survey, Plan { target, cost, warnings }: &Plan) -> Value {
         "warnings": warnings,
         "machine_tolerance": MachineTolerance::of(target, &survey.buckets, |_| false),
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use kvorum_protocol::message::MemberState;
+
+    use super::check_no_last_copies;
+    use crate::state::refusal::Refusal;
+    use crate::state::sample::{member, names, survey};
+
+    #[test]
+    fn a_gateway_stays_while_it_may_have_the_last_copies_of_a_partition() {
+        let mut survey = survey(4, 1);
+        survey.cluster.next_version += 1;
+        for node in 1..=3 {
+            assert_eq!(check_no_last_copies(&survey), Ok(()), "each partition has an owner");
+            member(&mut survey, node).state = MemberState::Gone;
+        }
+        let lost = names(&["n1", "n2", "n3"]);
+        assert_eq!(check_no_last_copies(&survey), Err(Refusal::LastCopies { lost }));
+        survey.cluster.next_version -= 1;
+        assert_eq!(check_no_last_copies(&survey), Ok(()), "no change was cancelled");
+    }
 }

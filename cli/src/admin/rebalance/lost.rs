@@ -1,6 +1,7 @@
 //! `kv cluster lost`: reports which data may be gone, asks for confirmation, and declares the nodes permanently lost.
 
 use kvorum_protocol::message::ChangeStep;
+use kvorum_ring::NodeId;
 use serde_json::{Value, json};
 
 use super::Operator;
@@ -43,7 +44,7 @@ fn next_steps(owners: &[String], is_copying: bool) -> Vec<String> {
     let mut steps = Vec::new();
     if is_copying {
         steps.push(
-            "First end the current change. kv cluster status says whether it can finish, or needs kv cluster cancel"
+            "The current change must end first. kv cluster status says whether it can finish, or needs kv cluster cancel"
                 .to_owned(),
         );
     }
@@ -109,7 +110,22 @@ pub(super) fn lines(survey: &Survey, loss: &Loss, style: Style) -> Vec<String> {
             "every write that met its bucket's current W is on a remaining node. One with a lower W, by its request or by earlier settings, may be gone".to_owned(),
         );
     }
+    lines.extend(lost_new_owners(survey, loss, style));
     lines
+}
+
+/// Warns if the current change is copying data to a lost node. Once that is declared, the change may end at any moment.
+fn lost_new_owners(survey: &Survey, loss: &Loss, style: Style) -> Option<String> {
+    let (layout, target) = (&survey.cluster.layout, survey.cluster.target()?);
+    let is_new = |node: &NodeId| target.member(*node).is_some() && layout.member(*node).is_none();
+    let names = survey.names(loss.nodes.iter().copied().filter(is_new));
+    (!names.is_empty()).then(|| {
+        format!(
+            "{} the current change can then finish without the copies on {}, and a node that is leaving can never rejoin. To keep all copies, run kv cluster cancel first",
+            style.warn("warning:"),
+            names.join(", ")
+        )
+    })
 }
 
 /// Warns of damage on the remaining nodes that only the lost ones could repair.
@@ -139,4 +155,28 @@ pub(super) fn document(survey: &Survey, loss: &Loss) -> Value {
         "failing_disks": survey.names(loss.failing_disks.iter().copied()),
         "sloppy_writes_in_doubt": loss.includes_sloppy_quorum,
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use kvorum_protocol::message::ChangePhase;
+    use kvorum_ring::NodeId;
+
+    use super::lost_new_owners;
+    use crate::admin::rebalance::loss::Loss;
+    use crate::state::sample::{layout_of, member, names, survey};
+    use crate::terminal::output::Style;
+
+    #[test]
+    fn losing_a_new_owner_during_a_copy_is_warned_of_beforehand() {
+        for (node, is_warned) in [(4, true), (2, false)] {
+            let mut survey = survey(3, 1);
+            survey.cluster.other = Some(layout_of(&survey, &[1, 2, 4]));
+            survey.cluster.phase = ChangePhase::Copying;
+            survey.loads.remove(&NodeId(node));
+            member(&mut survey, node).up = false;
+            let loss = Loss::of(&survey, &names(&[&format!("n{node}")]), false).unwrap();
+            assert_eq!(lost_new_owners(&survey, &loss, Style::plain()).is_some(), is_warned);
+        }
+    }
 }

@@ -31,6 +31,10 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// The number of keys whose metadata is read with one request.
 const KEYS_AT_ONCE: usize = 256;
 
+/// A fragment with a read error is kept, so nothing replaces it, and its value is not reported as lost.
+const UNREPAIRED_ADVICE: &str = "kv: if a value stays below full redundancy, check the disks and logs of the nodes that kv status names. \
+    Move fragment files that cannot be read out of the data directory, and keep them: the value is then repaired, or listed as lost";
+
 /// The large values that lack fragments: for each key its uploads, each with whether it is lost.
 #[derive(Default)]
 struct Damaged(BTreeMap<(BucketName, Key), BTreeMap<Option<Actor>, bool>>);
@@ -146,16 +150,17 @@ impl Report {
     }
 }
 
-/// Adds the values that one node lists.
-async fn list_of(client: &Client, node: &NodeHealth, damaged: &mut Damaged) -> Outcome<()> {
+/// Adds the values that one node lists, and returns their number.
+async fn list_of(client: &Client, node: &NodeHealth, damaged: &mut Damaged) -> Outcome<u64> {
     let values = values_at_risk(client, node.id).await.map_err(|error| {
         let doing = format!("ask {} for its large values", node.name);
         explain::operation(&doing, &error, &client.topology())
     })?;
+    let listed = values.len() as u64;
     for ValueAtRisk { bucket, key, upload, is_lost } in values {
         damaged.add(bucket, key, Some(upload), is_lost);
     }
-    Ok(())
+    Ok(listed)
 }
 
 /// The number of values that the status counts beyond those `listed`. A node cannot name a value whose fragment headers it cannot read.
@@ -176,15 +181,17 @@ pub(super) async fn list(connection: &ConnectionArguments, output: Output) -> Ou
     let client = connect(connection, output).await?;
     let (mut damaged, mut silent) = (Damaged::default(), Vec::new());
     let health = Health::ask(&client).await;
+    // Like the status, this counts a value twice if a second node lists it because of a read error.
+    let mut listed = 0;
     for node in health.expected() {
         match node.status.as_ref().is_ok_and(|status| status.large.is_some()) {
-            true => list_of(&client, node, &mut damaged).await?,
+            true => listed += list_of(&client, node, &mut damaged).await?,
             false => silent.push(node.name.clone()),
         }
     }
     let (damaged, corrupt) = (damaged.identify(&client).await, CorruptRecords::of(&health));
     let unchecked = health.large_values().unchecked;
-    let unnamed = count_unnamed(&client, &health, damaged.0.len() as u64).await;
+    let unnamed = count_unnamed(&client, &health, listed).await;
     if output.is_json() {
         output.json(&json!({
             "values": damaged.json(),
@@ -207,9 +214,13 @@ pub(super) async fn list(connection: &ConnectionArguments, output: Output) -> Ou
         if unnamed > 0 {
             output.remark(&format!(
                 "kv: {} below full redundancy cannot be listed, because a node cannot read its fragments. \
-                 A value that was replaced or deleted is counted until its next check. Otherwise check the disks of the nodes that kv status names",
+                 The value may also have been replaced or deleted",
                 units::plural(unnamed, "further large value")
             ));
+        }
+        let has_values_at_risk = unnamed > 0 || damaged.0.len() as u64 > damaged.lost();
+        if has_values_at_risk && silent.is_empty() {
+            output.remark(UNREPAIRED_ADVICE);
         }
         if unchecked > 0 {
             output.remark(&format!("kv: {} not checked yet", units::plural(unchecked, "value")));
