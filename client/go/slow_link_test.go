@@ -10,6 +10,7 @@ import (
 	"testing"
 	"time"
 
+	"kvorum.internal/kvorum.git/client/go/internal/cluster"
 	"kvorum.internal/kvorum.git/client/go/internal/wire"
 )
 
@@ -125,14 +126,31 @@ func TestAPieceAtAFrozenNodeIsHedged(t *testing.T) {
 	link.freezes.Store(true)
 	must(bucket.Put(t.Context(), key, make([]byte, wire.ValueBytes+1)))
 	link.freezes.Store(true)
-	reader, opened := must(bucket.Open(t.Context(), key)), time.Now()
-	must(io.ReadAll(reader))
-	if took := time.Since(opened); took < 2*time.Second {
-		t.Errorf("the range was hedged after %v, like a small request", took)
-	}
+	must(io.ReadAll(must(bucket.Open(t.Context(), key))))
 	// Without a hedge, each waits for its first attempt to expire.
 	if took := time.Since(begun); took > patience {
 		t.Errorf("the transfers took %v", took)
+	}
+}
+
+func TestARangeIsHedgedLaterThanASmallRequest(t *testing.T) {
+	t.Parallel()
+	mocks := startMocks(t, 1, "n1", "n2")
+	var ranges atomic.Int32
+	for _, m := range mocks {
+		m.restart(func(v *view) {
+			v.script = func(e *exchange) {
+				if ranges.Add(1) > 1 {
+					e.answer(&wire.RangeResponse{})
+				}
+			}
+		})
+	}
+	client, begun := connect(t, mocks[0].address()), time.Now()
+	request := &wire.GetRangeRequest{Bucket: "default", Key: "k", Options: wire.NewOptions()}
+	must(client.cluster.Do[*wire.RangeResponse](t.Context(), &cluster.Call{Request: request}))
+	if took := time.Since(begun); took < 2*time.Second {
+		t.Errorf("the range was hedged after %v", took)
 	}
 }
 
@@ -188,7 +206,8 @@ func TestAWatchOutlastsItsTimeoutWhileAnAnswerArrives(t *testing.T) {
 
 func TestTheDownloadsOfAClientShareALimitOfRanges(t *testing.T) {
 	t.Parallel()
-	const limit, size = 6, wire.ValueBytes + 1
+	// No range has arrived yet, so the link may be slow.
+	const limit, size = 1, wire.ValueBytes + 1
 	relay, client := startRelay(t)
 	bucket, key := client.Bucket("default"), newKey(t)
 	must(bucket.Put(t.Context(), key, make([]byte, size)))
@@ -201,7 +220,7 @@ func TestTheDownloadsOfAClientShareALimitOfRanges(t *testing.T) {
 		}
 	})
 	var readers sync.WaitGroup
-	for range 2 * limit {
+	for range 4 {
 		readers.Go(func() { reader.ReadAt(make([]byte, size), 0) })
 	}
 	<-isFull

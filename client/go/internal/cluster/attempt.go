@@ -60,7 +60,7 @@ func (o *operation) progress(f *flight) (movedAt time.Time, pause time.Duration)
 	p := f.conn.Progress(&f.ticket)
 	movedAt, pause = p.MovedAt, p.Pause
 	// A node takes a while for a large answer, so an overtaken one may be arriving by now.
-	mayBeArriving := o.is(patient) && p.IsInAnswer
+	mayBeArriving := o.is(patient) && p.IsReceiving
 	if p.IsOvertaken && !mayBeArriving {
 		movedAt, pause = f.ticket.SentAt, 0
 	}
@@ -83,10 +83,14 @@ func (o *operation) prolongMovingFlights(now time.Time) {
 		if !until.After(now) {
 			continue
 		}
-		if o.is(patient) {
-			o.extendTo(until)
+		if o.is(transfer) {
+			// It needs time for a retry, too. A watch has its own retries.
+			o.extendTo(until.Add(o.timeout))
 		}
-		f.giveUpAt = now.Add(min(until.Sub(now), o.end.Add(o.grace).Sub(now)))
+		if end := o.end.Add(o.grace); !o.is(patient) && end.Before(until) {
+			until = end
+		}
+		f.giveUpAt = until
 	}
 }
 

@@ -16,12 +16,8 @@ import (
 	"kvorum.internal/kvorum.git/client/go/internal/wire"
 )
 
-const (
-	// closePatience is how long Close waits for the calls that clean up. One of them may be stuck in its caller's reader.
-	closePatience = 3 * time.Second
-	// mostRanges limits the large ranges that all downloads fetch at once. A node refuses reads while over 32 MiB of answers wait.
-	mostRanges = 6
-)
+// closePatience is how long Close waits for the calls that clean up. One of them may be stuck in its caller's reader.
+const closePatience = 3 * time.Second
 
 // Config has the settings of a [Cluster].
 type Config struct {
@@ -59,8 +55,8 @@ type Cluster struct {
 	suspect          chan struct{}
 	hedging          hedging
 	spread           atomic.Uint64
-	// ranges has an element for each large range in flight.
-	ranges chan struct{}
+	// downloads and uploads are separate, because a link has a speed for each direction.
+	downloads, uploads *throttle
 	// operations saves a channel, a timer and their garbage for each request. Each client has its own pool, because a timer that was
 	// made in a bubble of testing/synctest ends the process if it is used outside.
 	operations sync.Pool
@@ -77,7 +73,7 @@ func Connect(ctx context.Context, config Config) (*Cluster, error) {
 	c := &Cluster{config: config, suspect: make(chan struct{}, 1), links: map[wire.NodeID]*link{}, refreshed: make(chan struct{})}
 	c.lifetime, c.end = context.WithCancelCause(context.Background())
 	c.accepting, c.stopAccepting = context.WithCancel(context.Background())
-	c.ranges = make(chan struct{}, mostRanges)
+	c.downloads, c.uploads = newThrottle(mostRanges), newThrottle(mostPieces)
 	for _, endpoint := range config.Seeds {
 		c.seeds = append(c.seeds, &seed{Endpoint: endpoint})
 	}
@@ -181,17 +177,6 @@ func (c *Cluster) Pause(ctx context.Context, length time.Duration) error {
 	case <-c.lifetime.Done():
 	}
 	return c.Interruption(ctx)
-}
-
-// ReserveRange waits until the client may fetch another large range. The caller must then call release.
-func (c *Cluster) ReserveRange(ctx context.Context) (release func(), err error) {
-	select {
-	case c.ranges <- struct{}{}:
-		return func() { <-c.ranges }, nil
-	case <-ctx.Done():
-	case <-c.lifetime.Done():
-	}
-	return nil, &Failure{Cause: c.Interruption(ctx)}
 }
 
 // Topology returns the last known topology.

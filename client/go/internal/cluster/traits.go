@@ -31,7 +31,7 @@ const (
 	transfer
 	// bulk: it moves bulk data, which may be slow on the network or disk.
 	bulk
-	// patient: it outlasts its timeout while its bytes are moving, because its caller would only send it again.
+	// patient: it outlasts its timeout while its bytes are moving, because it is a step of a watch or a transfer.
 	patient
 	// placed: it needs specific fragment holders. If those fail, the part is placed again instead of retrying.
 	placed
@@ -80,15 +80,16 @@ func transferTraitsOf(request wire.Request) traits {
 	switch r := request.(type) {
 	case *wire.BeginUploadRequest:
 		// A hedge would start a second upload.
-		return traits{options: &r.Options, bucket: r.Bucket, key: r.Key, flags: unhedged, needs: wire.FeatureLargeValues}
+		return traits{options: &r.Options, bucket: r.Bucket, key: r.Key, flags: unhedged | patient, needs: wire.FeatureLargeValues}
 	case *wire.PlacePartRequest:
-		return traits{options: &r.Options, bucket: r.Bucket, part: partOf(r.Upload, r.Number), flags: transfer}
+		return traits{options: &r.Options, bucket: r.Bucket, part: partOf(r.Upload, r.Number), flags: transfer | patient}
 	case *wire.PutPieceRequest:
 		return traits{options: &r.Options, bucket: r.Bucket, part: partOf(r.Upload, r.Place.Number), flags: transfer | bulk | patient | placed}
 	case *wire.SealPartRequest:
-		return traits{options: &r.Options, bucket: r.Bucket, part: partOf(r.Upload, r.Place.Number), flags: transfer | bulk | placed}
+		return traits{options: &r.Options, bucket: r.Bucket, part: partOf(r.Upload, r.Place.Number), flags: transfer | bulk | patient | placed}
 	case *wire.FinishUploadRequest:
-		return traits{options: &r.Options, bucket: r.Bucket, key: r.Key, flags: write | transfer, needs: writeNeeds(r.Replaces, r.About)}
+		needs := writeNeeds(r.Replaces, r.About)
+		return traits{options: &r.Options, bucket: r.Bucket, key: r.Key, flags: write | transfer | patient, needs: needs}
 	case *wire.AbortUploadRequest:
 		return traits{options: &r.Options, bucket: r.Bucket, flags: write}
 	case *wire.DiscardPartsRequest:

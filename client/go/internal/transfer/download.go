@@ -144,16 +144,8 @@ func (d *Download) nextRequest() *wire.GetRangeRequest {
 
 func (d *Download) fetch(f *fetch) {
 	defer close(f.done)
-	// A smaller range may be that of a get, which must not wait for the downloads.
-	if f.request.Length > wire.ValueBytes {
-		release, err := d.cluster.ReserveRange(d.ctx)
-		if f.err = err; err != nil {
-			return
-		}
-		defer release()
-	}
 	call := cluster.Call{Request: f.request, Timeout: d.timeout}
-	response, err := d.cluster.Do[*wire.RangeResponse](d.ctx, &call)
+	response, err := d.cluster.Move[*wire.RangeResponse](d.ctx, &call)
 	if f.err = err; err == nil {
 		f.content, f.body, f.hash = response.Bytes, call.Body, pieces.Hash(response.Bytes)
 	}

@@ -123,7 +123,7 @@ func (u *upload) sendPieces(ctx context.Context, start int64, place wire.PartPla
 }
 
 func (u *upload) sendPiece(ctx context.Context, request *wire.PutPieceRequest, hash [16]byte, gateway wire.NodeID) error {
-	done, err := u.cluster.Do[*wire.PieceResponse](ctx, &cluster.Call{Request: request, Timeout: u.timeout, Node: gateway})
+	done, err := u.cluster.Move[*wire.PieceResponse](ctx, &cluster.Call{Request: request, Timeout: u.timeout, Node: gateway})
 	if err == nil && done.Hash != hash {
 		return damaged("a node has received other bytes than were sent")
 	}

@@ -13,7 +13,7 @@ const (
 	pauseFactor = 4
 	// longestPause bounds the wait for a node that freezes in the middle of a transfer.
 	longestPause = 5 * time.Second
-	// largeBytes is the size from which a request takes a second at 2 Mbit/s.
+	// largeBytes is the size from which a frame takes a second at 2 Mbit/s.
 	largeBytes = 256 << 10
 	// bufferTimePerByte is the pace of a link with 4 Mbit/s. Large requests get that time unseen, because a tunnel may buffer them whole.
 	bufferTimePerByte = 2 * time.Microsecond
@@ -40,8 +40,8 @@ type Progress struct {
 	Pause time.Duration
 	// IsOvertaken says that the node has answered much later requests. Frames keep their order, so the node has delayed this one.
 	IsOvertaken bool
-	// IsInAnswer says that a part of some answer has arrived.
-	IsInAnswer bool
+	// IsReceiving says that an answer is arriving in parts, or that a large one has just arrived.
+	IsReceiving bool
 }
 
 // traffic counts the bytes of a connection's requests. The connection's mutex guards the fields that are not atomic.
@@ -51,6 +51,7 @@ type traffic struct {
 	// unansweredLarge is the size of the large requests without an answer, and unansweredRanges the number of such ranges.
 	unansweredLarge, unansweredRanges int
 	isInAnswer                        atomic.Bool
+	largeAnsweredAt                   time.Time
 	// sampleID is a request that was answered recently, at sampleAnsweredAt. The requests with an id below overtakenBelow are overtaken.
 	sampleID, overtakenBelow uint64
 	sampleAnsweredAt         time.Time
@@ -61,7 +62,10 @@ func (t *traffic) noteRequest(request pending) {
 	t.countUnanswered(request, 1)
 }
 
-func (t *traffic) noteAnswer(id uint64, request pending) {
+func (t *traffic) noteAnswer(id uint64, request pending, answerBytes int) {
+	if answerBytes >= largeBytes {
+		t.largeAnsweredAt = time.Now()
+	}
 	t.answered += int64(request.bytes)
 	t.countUnanswered(request, -1)
 	if request.sentAt.Sub(t.sampleAnsweredAt) >= Silence {
@@ -95,15 +99,16 @@ func (c *Conn) progress(ticket *Ticket) Progress {
 		}
 		ticket.delivered = delivered
 	}
+	isInAnswer := c.isInAnswer.Load()
 	p := Progress{
 		MovedAt: latest(ticket.SentAt, latest(ticket.deliveredAt, c.socket.heardAt())),
 		// A large request waits in a queue of its own, where small ones pass it.
 		IsOvertaken: ticket.id < c.overtakenBelow && ticket.Bytes < largeBytes,
-		IsInAnswer:  c.isInAnswer.Load(),
+		IsReceiving: isInAnswer || time.Since(c.largeAnsweredAt) < longestPause,
 	}
 	buffered := time.Duration(c.unansweredLarge) * bufferTimePerByte
 	p.Pause = min(max(pauseFactor*p.MovedAt.Sub(ticket.SentAt), buffered), longestPause)
-	if p.IsInAnswer {
+	if isInAnswer {
 		// A node writes each answer at once, so a pause within one is the link's.
 		p.Pause = longestPause
 	}

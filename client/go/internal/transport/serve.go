@@ -101,7 +101,7 @@ func (c *Conn) readFrames() {
 		if err != nil {
 			return
 		}
-		if answers := c.takeWaiting(id); answers != nil {
+		if answers := c.takeWaiting(id, length); answers != nil {
 			answers <- Answer{Conn: c, Body: body}
 		}
 	}
@@ -115,13 +115,13 @@ func newBody(length int) []byte {
 	return make([]byte, length)
 }
 
-func (c *Conn) takeWaiting(id uint64) chan<- Answer {
+func (c *Conn) takeWaiting(id uint64, answerBytes int) chan<- Answer {
 	c.mutex.Lock()
 	defer c.mutex.Unlock()
 	request, isKnown := c.waiting[id]
 	if isKnown {
 		delete(c.waiting, id)
-		c.noteAnswer(id, request)
+		c.noteAnswer(id, request, answerBytes)
 		<-c.slots
 		c.closeIfRetired()
 	}

@@ -1,7 +1,6 @@
 package watch
 
 import (
-	"context"
 	"strconv"
 	"testing"
 )
@@ -28,9 +27,9 @@ func TestNoticesBeyondTheQueueAreLeftToAScan(t *testing.T) {
 func TestTimeoutsReduceTheSingleReadsToOne(t *testing.T) {
 	var r reads
 	for range 2 * mostSingleReads {
-		r.adjustConcurrency(context.DeadlineExceeded)
+		r.adjustConcurrency(true)
 	}
-	if r.adjustConcurrency(nil); mostSingleReads-r.withheldReads != 2 {
+	if r.adjustConcurrency(false); mostSingleReads-r.withheldReads != 2 {
 		t.Errorf("after one success, %d reads are withheld", r.withheldReads)
 	}
 }

@@ -1,8 +1,6 @@
 package watch
 
 import (
-	"context"
-	"errors"
 	"time"
 
 	"kvorum.internal/kvorum.git/client/go/internal/cluster"
@@ -32,7 +30,7 @@ type reads struct {
 	errors              map[string]error
 
 	batches, batchedKeys, retriedBatches, singleReads int
-	// withheldReads lowers mostSingleReads after timeouts, because the reads may have starved each other on a slow link.
+	// withheldReads lowers mostSingleReads on a slow link, because a node drops a client that needs 30 seconds for its answers.
 	withheldReads int
 }
 
@@ -85,10 +83,15 @@ func (f *Feed) readBatch(keys []string, pause time.Duration, ended func()) {
 	f.spawn(func() func() {
 		_ = f.Cluster.Pause(f.ctx, pause)
 		request := &wire.BatchGetStateRequest{Bucket: f.Bucket, Keys: keys, Options: wire.NewOptions()}
+		begun := time.Now()
 		response, err := f.Cluster.Do[*wire.BatchStateResponse](f.ctx, &cluster.Call{Request: request})
 		if err != nil || len(response.Outcomes) != len(keys) {
 			// The response may have been too large, or its node silent.
+			isSlow := f.hasTimedOut(begun)
 			return func() {
+				if isSlow {
+					f.withheldReads = mostSingleReads - 1
+				}
 				f.failed = append(f.failed, keys...)
 				ended()
 			}
@@ -113,26 +116,31 @@ func (f *Feed) readBatch(keys []string, pause time.Duration, ended func()) {
 
 func (f *Feed) readSingle(key string) {
 	f.spawn(func() func() {
+		begun := time.Now()
 		state, err := f.ask[*wire.StateResponse](&wire.GetStateRequest{Bucket: f.Bucket, Key: key, Options: wire.NewOptions()})
 		result := outcome{err: err}
 		if err == nil {
 			result = f.inline(key, (*wire.KeyState)(state))
 		}
+		isSlow := f.hasTimedOut(begun)
 		return func() {
 			f.singleReads--
-			f.adjustConcurrency(result.err)
+			f.adjustConcurrency(isSlow)
 			f.check(result.err)
 			f.settle(key, result)
 		}
 	})
 }
 
-// adjustConcurrency allows one read less after each timeout, and one more after each success.
-func (r *reads) adjustConcurrency(err error) {
-	if err == nil {
-		r.withheldReads = max(r.withheldReads-1, 0)
-	} else if errors.Is(err, context.DeadlineExceeded) {
+// hasTimedOut reports whether a read has used up its timeout. It may have succeeded later, if its bytes were moving.
+func (f *Feed) hasTimedOut(begun time.Time) bool { return time.Since(begun) > f.Cluster.Timeout() }
+
+// adjustConcurrency allows one read less after a slow one, and one more after any other.
+func (r *reads) adjustConcurrency(isSlow bool) {
+	if isSlow {
 		r.withheldReads = min(r.withheldReads+1, mostSingleReads-1)
+	} else {
+		r.withheldReads = max(r.withheldReads-1, 0)
 	}
 }
 
