@@ -63,6 +63,27 @@ fn a_node_that_cannot_save_the_catalog_uses_no_old_settings_and_blocks_no_change
 }
 
 #[test]
+#[cfg(target_os = "linux")]
+fn a_node_that_cannot_save_the_catalog_places_no_part_by_the_settings_of_a_deleted_bucket() {
+    let site = Site::start(5);
+    // The first bucket with another N takes an epoch, which n1 must still be able to save.
+    run(&site, "bucket create other -n 5").expect(0);
+    run(&site, "bucket create scans").expect(0);
+    run(&site, &format!("bucket show scans --endpoint {}", site.endpoint("n1"))).expect(0);
+    let next = site.directory("n1").join("epoch.next");
+    until("n1 is saving nothing", || std::os::unix::fs::symlink("/dev/full", &next).ok());
+    site.patiently(&["bucket", "delete", "scans"]);
+    site.patiently(&["bucket", "create", "scans", "-n", "5"]);
+    reports(&site, "stalled");
+    let large = site.directory("large");
+    fs::write(&large, vec![7; (1 << 20) + 1]).expect("written");
+    // Any node may be asked to place a part.
+    for number in 0..16 {
+        run(&site, &format!("put k{number} --file {} --bucket scans", large.display())).expect(0);
+    }
+}
+
+#[test]
 fn once_a_new_disk_is_ready_the_catalog_survives_the_outage_of_another_node() {
     let mut site = Site::start(3);
     run(&site, "bucket create jobs --rule consensus").expect(0);
