@@ -164,6 +164,13 @@ impl ConfigCheck {
         begins.then_some(Decision::Serve)
     }
 
+    /// Whether a node that may already serve has just learned that the cluster has outgrown its initial layout. Until it has adopted
+    /// the later epoch, it would answer as an empty cluster. Clients no longer notice that, because it now lists all members.
+    pub fn is_outgrown(&self, view: &ClusterView) -> bool {
+        let has_later_members = view.members.len() > view.epoch.layout.members().len();
+        view.epoch.number == 0 && self.latest_epoch > 0 && has_later_members
+    }
+
     /// Whether a peer has sent the entry of an earlier store of this node, which shows that it has the cluster's metadata.
     fn is_remembered(&self, facts: &FactSet) -> bool {
         lost_stores::count(facts, self.me) > 1 && self.has_matching_peer()

@@ -4,9 +4,10 @@
 //! every release. Such a peer is treated as down, and no metadata or records pass between the two.
 
 use kvorum_gossip::{Fact, FactKind, FactVersion, FactsMessage};
-use kvorum_protocol::message::Features;
+use kvorum_protocol::message::{Features, OwnerCause, RequestError};
 use kvorum_ring::NodeId;
 
+use crate::catalog::intent::unavailable;
 use crate::config::Config;
 use crate::epoch::CatalogPhase;
 use crate::runtime::cluster::initial_layout::current_layout_key;
@@ -57,6 +58,14 @@ impl Cluster {
     /// Records the epoch and the catalog revision of a peer's message.
     pub(crate) fn note_stamp(&mut self, epoch: u64, revision: u64) {
         self.config_check.note_stamp(epoch, revision);
+    }
+
+    /// Refuses requests for keys while this node [has an outgrown layout](ConfigCheck::is_outgrown).
+    pub(crate) fn check_is_not_outgrown(&self) -> Result<(), RequestError> {
+        match self.config_check.is_outgrown(&self.view) {
+            true => Err(unavailable(self.me, OwnerCause::Refilling)),
+            false => Ok(()),
+        }
     }
 
     pub(super) fn tick_config_check(&mut self, now_ns: u64) {

@@ -422,6 +422,20 @@ fn an_invited_node_joins_under_a_free_name_when_all_members_know_epochs() {
 }
 
 #[test]
+fn a_node_that_learns_of_later_members_serves_no_keys_until_it_has_their_epoch() {
+    let mut one = cluster(1, FactSet::default());
+    (2..=4).for_each(|peer| connect(&mut one, &mut cluster(peer, FactSet::default())));
+    one.note_stamp(1, 0);
+    assert_eq!(one.check_is_not_outgrown(), Ok(()), "it knows only the initial members");
+    let mut guest = own_member(&config(1));
+    (guest.id, guest.name) = (NodeId(9), "n9".to_owned());
+    assert!(matches!(one.welcome(&guest), Answer::Welcome { .. }));
+    assert!(matches!(one.check_is_not_outgrown(), Err(RequestError::Unavailable { .. })));
+    one.adopt(&one.view().epoch.next().into());
+    assert_eq!(one.check_is_not_outgrown(), Ok(()));
+}
+
+#[test]
 fn a_lost_node_is_listed_while_the_layout_names_it() {
     let mut one = cluster(1, FactSet::default());
     one.adopt(&one.view().epoch.without(&[NodeId(2)], false).into());

@@ -61,6 +61,9 @@ impl Driver {
         request: &mut Request,
     ) -> Result<bool, RequestError> {
         self.parts.engine.check_use_of_catalog(request)?;
+        if request.bucket().is_some() {
+            self.parts.cluster.check_is_not_outgrown()?;
+        }
         let view = self.parts.cluster.view();
         // Such a gateway keeps a key that is no longer listed, even if it has missed the revocation.
         if matches!(request, Request::GatewayTokens(_))
