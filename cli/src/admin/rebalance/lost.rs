@@ -116,9 +116,7 @@ pub(super) fn lines(survey: &Survey, loss: &Loss, style: Style) -> Vec<String> {
 
 /// Warns if the current change is copying data to a lost node. Once that is declared, the change may end at any moment.
 fn lost_new_owners(survey: &Survey, loss: &Loss, style: Style) -> Option<String> {
-    let (layout, target) = (&survey.cluster.layout, survey.cluster.target()?);
-    let is_new = |node: &NodeId| target.member(*node).is_some() && layout.member(*node).is_none();
-    let names = survey.names(loss.nodes.iter().copied().filter(is_new));
+    let names = new_owners(survey, loss);
     (!names.is_empty()).then(|| {
         format!(
             "{} the current change can then finish without the copies on {}, and a node that is leaving can never rejoin. To keep all copies, run kv cluster cancel first",
@@ -126,6 +124,14 @@ fn lost_new_owners(survey: &Survey, loss: &Loss, style: Style) -> Option<String>
             names.join(", ")
         )
     })
+}
+
+/// The names of the lost nodes that the current change is adding to the layout.
+fn new_owners(survey: &Survey, loss: &Loss) -> Vec<String> {
+    let Some(target) = survey.cluster.target() else { return Vec::new() };
+    let layout = &survey.cluster.layout;
+    let is_new = |node: &NodeId| target.member(*node).is_some() && layout.member(*node).is_none();
+    survey.names(loss.nodes.iter().copied().filter(is_new))
 }
 
 /// Warns of damage on the remaining nodes that only the lost ones could repair.
@@ -153,6 +159,7 @@ pub(super) fn document(survey: &Survey, loss: &Loss) -> Value {
         "large_values_in_doubt": loss.large_values,
         "corrupt_records": loss.corrupt_records,
         "failing_disks": survey.names(loss.failing_disks.iter().copied()),
+        "lost_new_owners": new_owners(survey, loss),
         "sloppy_writes_in_doubt": loss.includes_sloppy_quorum,
     })
 }
