@@ -515,7 +515,13 @@ impl Client {
             let reaching = self.shared.reach(&known, Purpose::Requests, Destination::ThisNode);
             let connection = match reaching.await {
                 Ok(connection) => connection,
-                Err(failure) => return Err(failed(attempts, ErrorKind::NoNode(vec![failure]))),
+                Err(failure) => {
+                    // A watch may make no other request that would notice new members.
+                    if is_poll {
+                        self.shared.doubt_topology();
+                    }
+                    return Err(failed(attempts, ErrorKind::NoNode(vec![failure])));
+                }
             };
             if is_poll && !self.shared.knows_owners(&connection, Purpose::Requests).await {
                 return Err(failed(attempts, ErrorKind::NoNode(Vec::new())));
