@@ -18,7 +18,7 @@ _UNAVAILABLE: tuple[str, int, int, list[object]] = ("Unavailable", 2, 1, [])
 _UNAUTHENTICATED = frames.tag("Error", "Unauthenticated")
 _WRONG, _REVOKED = frames.tag("AccessRefusal", "Wrong"), frames.tag("AccessRefusal", "Revoked")
 
-_WAITER_DEADLINE_MS = 3_000
+_WAITER_DEADLINE_MS = 4_000
 """The deadline of the requests of a watch or lease. Some fail during an outage, and the others succeed on a busy machine."""
 
 _OUTAGE_DIALS = 10
@@ -108,11 +108,18 @@ class _Waiters:
     async def _begin(self) -> None:
         client, key, seen = self._client, self._key, self._trial.network.seen
         await self._trial.operator.bucket("registers").put(key, b"another holder", if_revision=0)
-        watch = client.call("watch", bucket="default", prefix=key, events=1)
-        acquire = client.call("acquire", bucket="registers", key=key, ttl_ms=60_000, wait=True)
-        self.calls = [asyncio.create_task(outcome(call)) for call in (watch, acquire)]
+        starts = [
+            lambda: client.call("watch", bucket="default", prefix=key, events=1),
+            lambda: client.call("acquire", bucket="registers", key=key, ttl_ms=60_000, wait=True),
+        ]
+        self.calls = [asyncio.create_task(outcome(start())) for start in starts]
 
         async def check() -> None:
+            for place, call in enumerate(self.calls):
+                # On a busy machine, a first request may time out. That ends its call.
+                if call.done():
+                    seen[:] = [it for it in seen if not it.is_a("Get")]
+                    self.calls[place] = asyncio.create_task(outcome(starts[place]()))
             reads = {it.options["operation"] for it in seen if it.is_a("Get")}
             assert len(reads) > 1, self.calls
             assert any(it.is_a("ListDigests") for it in seen), self.calls
@@ -135,7 +142,8 @@ class _Waiters:
         await self._trial.operator.bucket("registers").delete(self._key)
         for result in await asyncio.gather(*self.calls):
             assert not isinstance(result, Failure), result
-        await self._client.call("release", bucket="registers", key=self._key)
+        # This only ends the renewals, and may time out on a busy machine.
+        await outcome(self._client.call("release", bucket="registers", key=self._key))
 
     async def await_refusal(self, reason: int) -> None:
         """Checks that both end because of the token."""

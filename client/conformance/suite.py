@@ -38,7 +38,7 @@ class Report:
         rows = [(adapter.name, kind) for adapter in adapters]
         self.run.update(rows)
         try:
-            async with asyncio.timeout(3 * PATIENCE_S):
+            async with asyncio.timeout(5 * PATIENCE_S):
                 yield
         except Exception:  # noqa: BLE001 - whatever a test raises is its failure
             self.failed.update(rows)

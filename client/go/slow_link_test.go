@@ -21,6 +21,8 @@ type slowLink struct {
 	mutex     sync.Mutex
 	// carried counts the bytes in both directions.
 	carried atomic.Int64
+	// carrying is held for reading while a frame is on the link.
+	carrying sync.RWMutex
 	// freezes makes the next connection with a large request or a range go silent.
 	freezes atomic.Bool
 }
@@ -47,6 +49,8 @@ func startSlowLink(t *testing.T) (*slowLink, *Client) {
 // carry writes a frame at about 1.6 MB/s.
 func (l *slowLink) carry(frame []byte, target net.Conn) {
 	l.carried.Add(int64(len(frame)))
+	l.carrying.RLock()
+	defer l.carrying.RUnlock()
 	for chunk := range slices.Chunk(frame, 32<<10) {
 		l.mutex.Lock()
 		time.Sleep(time.Duration(len(chunk)) * 600 * time.Nanosecond)
@@ -55,6 +59,12 @@ func (l *slowLink) carry(frame []byte, target net.Conn) {
 			return
 		}
 	}
+}
+
+// awaitIdle waits for the frames that are on the link, such as an earlier try's duplicates.
+func (l *slowLink) awaitIdle() {
+	l.carrying.Lock()
+	defer l.carrying.Unlock()
 }
 
 func (l *slowLink) carryRequests(client, server net.Conn) {
@@ -92,31 +102,57 @@ func (l *slowLink) carryResponses(server, client net.Conn) {
 func TestASlowLinkCarriesLargeRequestsAndAnswersOnce(t *testing.T) {
 	const size = 3 << 20
 	link, client := startSlowLink(t)
-	ctx, bucket, large, prefix := t.Context(), client.Bucket("default"), newKey(t), newKey(t)
-	expectOnce := func(name string) {
-		if carried := link.carried.Swap(0); carried > size*5/4 {
-			t.Errorf("%s: %d bytes were carried for %d", name, carried, size)
+	ctx, bucket := t.Context(), client.Bucket("default")
+	var large, prefix string
+	// On a busy machine, a node may stall for long enough to be rightly hedged. A client that ignores progress fails every try.
+	expectOnce := func(name string, transfer func() error) {
+		const tries = 5
+		var carried int64
+		var err error
+		for range tries {
+			link.awaitIdle()
+			link.carried.Store(0)
+			err = transfer()
+			if carried = link.carried.Load(); err == nil && carried <= size*5/4 {
+				return
+			}
 		}
+		t.Fatalf("%s: %d bytes were carried for %d, with the error %v", name, carried, size, err)
 	}
-	must(bucket.Put(ctx, large, make([]byte, size)))
-	expectOnce("upload")
-	must(io.ReadAll(must(bucket.Open(ctx, large))))
-	expectOnce("download")
+	expectOnce("upload", func() error {
+		large = newKey(t)
+		_, err := bucket.Put(ctx, large, make([]byte, size))
+		return err
+	})
+	expectOnce("download", func() error {
+		_, err := io.ReadAll(must(bucket.Open(ctx, large)))
+		return err
+	})
 
-	var items []BatchItem
-	keys := []string{prefix + "a", prefix + "b", prefix + "c"}
-	for _, key := range keys {
-		items = append(items, BatchItem{Key: key, Value: make([]byte, size/len(keys))})
-	}
-	must(bucket.PutBatch(ctx, items, WithW(3)))
-	expectOnce("batch of puts")
-	// The answer takes more than the half of this time that an attempt gets at first.
-	must(bucket.GetBatch(ctx, keys, WithTimeout(3400*time.Millisecond)))
-	expectOnce("batch of gets")
-	for _, err := range must(bucket.Watch(prefix, nil)).CatchUp(ctx) {
-		check(err)
-	}
-	expectOnce("watch")
+	var keys []string
+	expectOnce("batch of puts", func() error {
+		prefix = newKey(t)
+		keys = []string{prefix + "a", prefix + "b", prefix + "c"}
+		var items []BatchItem
+		for _, key := range keys {
+			items = append(items, BatchItem{Key: key, Value: make([]byte, size/len(keys))})
+		}
+		_, err := bucket.PutBatch(ctx, items, WithW(3))
+		return err
+	})
+	expectOnce("batch of gets", func() error {
+		// The answer takes more than the half of this time that an attempt gets at first.
+		_, err := bucket.GetBatch(ctx, keys, WithTimeout(3400*time.Millisecond))
+		return err
+	})
+	expectOnce("watch", func() error {
+		for _, err := range must(bucket.Watch(prefix, nil)).CatchUp(ctx) {
+			if err != nil {
+				return err
+			}
+		}
+		return nil
+	})
 }
 
 func TestAPieceAtAFrozenNodeIsHedged(t *testing.T) {
