@@ -98,9 +98,12 @@ pub(crate) async fn connect_in(
     let topology = client.topology();
     let is_by_config = matches!(found.origin, Origin::ConfigFile(_));
     if let Some(file) = &found.members {
-        file.check_not_forgotten_by(&topology)?;
+        file.check_not_forgotten_by(&topology, is_by_config)?;
         let version = topology.layout.name().version;
-        if let Err(error) = file.save(&client.endpoints(), version, is_by_config) {
+        // A node without a majority may have been removed long ago, and know none of today's members.
+        let may_know_less = is_by_config && file.is_saved() && !topology.reaches_majority();
+        if !may_know_less && let Err(error) = file.save(&client.endpoints(), version, is_by_config)
+        {
             output.detail(|| format!("cannot save the members beside the config file: {error}"));
         }
     }

@@ -124,6 +124,7 @@ func (c Config) resolve() (resolved cluster.Config, origin string, err error) {
 	}
 	resolved.Seeds, resolved.Name, resolved.Dialer.Token = found.Endpoints, found.Cluster, new(found.Token)
 	resolved.GrownMembers, resolved.MembersFile = found.Grown.Members, found.Grown.File
+	resolved.GrownFrom = found.Grown.Configured
 	resolved.Dialer.Identity, err = found.Identity.Load()
 	return resolved, found.Origin, err
 }

@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"kvorum.internal/kvorum.git/client/go/internal/cluster"
+	"kvorum.internal/kvorum.git/client/go/internal/transport"
 	"kvorum.internal/kvorum.git/client/go/internal/wire"
 )
 
@@ -40,6 +41,9 @@ func TestAFirstMemberThatHasForgottenTheRememberedOnesIsRefused(t *testing.T) {
 	config, _, err := Config{Endpoints: []string{mocks[0].address(), mocks[1].address()}, Timeout: patience}.resolve()
 	check(err)
 	config.GrownMembers = []wire.NodeID{mocks[0].current().id, mocks[1].current().id}
+	expectText(t, errorOf(cluster.Connect(t.Context(), config)), "node n1 may have lost its data")
+	// After its replacement, it is only in the config file.
+	config.GrownMembers, config.GrownFrom = config.GrownMembers[1:], []transport.Endpoint{{Node: config.GrownMembers[0]}}
 	expectText(t, errorOf(cluster.Connect(t.Context(), config)), "node n1 may have lost its data")
 	mocks[1].restart(resume)
 	must(cluster.Connect(t.Context(), config)).Close()

@@ -4,6 +4,7 @@ use std::fs;
 
 use crate::kv;
 use crate::site::Site;
+use crate::until::until;
 
 #[test]
 fn any_address_leads_to_the_cluster_and_its_members_are_remembered() {
@@ -38,6 +39,17 @@ fn any_address_leads_to_the_cluster_and_its_members_are_remembered() {
     assert_eq!(site.patiently(&["get", "k"]).text(), "v");
     fs::remove_file(settings.join("app.toml.members")).expect("it was saved");
     site.kv(&["get", "k", "--config", &app]).expect(3);
+
+    // Without a majority, n3 could be a removed node that has never heard of a later member.
+    site.kill("n2");
+    until("n3 is alone", || site.kv(&["status"]).text().contains("1 of 3 nodes up").then_some(()));
+    let path = settings.join("config.toml.members");
+    let later = format!("members = [\"{}@{first}\", ", "7".repeat(32));
+    let saved = fs::read_to_string(&path).expect("saved").replace("members = [", &later);
+    assert!(saved.contains(&later), "{saved}");
+    fs::write(&path, &saved).expect("written");
+    assert_eq!(site.patiently(&["get", "k", "-r", "1"]).text(), "v");
+    assert_eq!(fs::read_to_string(&path).expect("saved"), saved);
 }
 
 #[test]

@@ -63,19 +63,31 @@ impl MembersFile {
         MembersFile { members: members.collect(), has_later_layout, path, configured }
     }
 
-    /// Refuses an initial member that has forgotten the later ones with its disk. It would answer as an empty cluster.
-    pub(crate) fn check_not_forgotten_by(&self, topology: &Topology) -> Outcome<()> {
+    /// Refuses an initial member that has forgotten the later ones with its disk. It would answer as an empty cluster. The cached
+    /// members were tried only if the node was found through the config file.
+    pub(crate) fn check_not_forgotten_by(
+        &self,
+        topology: &Topology,
+        is_by_config: bool,
+    ) -> Outcome<()> {
         let cached = Vec::from_iter(self.members.iter().filter_map(|member| member.node));
         let is_back_at_start = self.has_later_layout && topology.layout.name().version == 1;
         let lacks_member = cached.iter().any(|node| topology.node(*node).is_none());
-        if !(is_back_at_start && lacks_member && cached.contains(&topology.told_by)) {
+        // A first member that was replaced is only in the config file.
+        let mut known = self.members.iter().chain(&self.configured);
+        let is_of_this_cluster = known.any(|it| it.node == Some(topology.told_by));
+        if !(is_back_at_start && lacks_member && is_of_this_cluster) {
             return Ok(());
         }
         let name = topology.name_of(topology.told_by);
         let message = format!(
-            "node {name} may have lost its data: it does not know the members that joined later, and none of those answers"
+            "node {name} may have lost its data: it does not know the members that joined later"
         );
-        Err(Failure::unavailable(message).advise(format!(
+        if !is_by_config {
+            let advice = "Name another node, or leave out --endpoint and KVORUM_ENDPOINTS to try all members.";
+            return Err(Failure::unavailable(message).advise(advice));
+        }
+        Err(Failure::unavailable(format!("{message}, and none of those answers")).advise(format!(
             "Start the other nodes. If they are lost for good, delete {} to use the cluster without their data.",
             self.path.display()
         )))

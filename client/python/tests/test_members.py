@@ -188,10 +188,11 @@ def test_a_new_client_refuses_a_node_that_has_forgotten_the_remembered_members()
         tell(others, 2, nodes)
         saved = tuple(replace(Endpoint.parse(node.endpoint), node=node.id, plain=True) for node in nodes)
 
-        async def members_found(has_later_layout: bool) -> int:
+        async def members_found(has_later_layout: bool, was_removed: bool = False) -> int:
             core = cluster.Cluster(list(saved), None, "", None, 10)
+            members = saved[1:] if was_removed else saved
             try:
-                await core.connect(config.Members(Path("config.toml.members"), saved, has_later_layout))
+                await core.connect(config.Members(Path("config.toml.members"), members, has_later_layout, saved[:1]))
             finally:
                 await core.close()
             return len(core.topology.nodes)
@@ -200,8 +201,9 @@ def test_a_new_client_refuses_a_node_that_has_forgotten_the_remembered_members()
         for node in others:
             node.stop()
         assert await members_found(has_later_layout=False) == 1
-        with pytest.raises(errors.ConnectError, match=r"n1 may have lost its data.*delete config\.toml\.members"):
-            await members_found(has_later_layout=True)
+        for was_removed in (False, True):
+            with pytest.raises(errors.ConnectError, match=r"n1 may have lost its data.*delete config\.toml\.members"):
+                await members_found(has_later_layout=True, was_removed=was_removed)
 
     play(work)
 

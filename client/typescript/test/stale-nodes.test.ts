@@ -51,16 +51,18 @@ test("a first layout is refused if its node has forgotten remembered members", a
   await using nodes = await startNodes();
   const { n1, n2, members } = nodes;
   n1.view = { version: 1, members: [n1] };
-  const open = async (remembered: FakeNode[], hasLaterLayout: boolean) => {
+  const endpointOf = ({ id, endpoint }: FakeNode) => parseEndpoint(`${id.toString("hex")}@${endpoint}`);
+  const open = async (remembered: FakeNode[], hasLaterLayout: boolean, configured: FakeNode[] = []) => {
     const settings = await resolveSettings({ endpoints: n1.endpoint }, {});
-    const endpoints = remembered.map(({ id, endpoint }) => parseEndpoint(`${id.toString("hex")}@${endpoint}`));
-    settings.remembered = { path: "config.toml.members", members: endpoints, hasLaterLayout };
+    const path = "config.toml.members";
+    settings.remembered = { path, members: remembered.map(endpointOf), configured: configured.map(endpointOf), hasLaterLayout };
     await (await Cluster.connect(settings, undefined)).close();
   };
   await assert.rejects(open(members, true), { name: "ConnectionError", message: /n1 may have lost its data.*delete config.toml.members/ });
   await open(members, false);
   await open([n1], true);
   await open([n2], true);
+  await assert.rejects(open([n2], true, [n1]), { message: /n1 may have lost its data/ }, "it was replaced");
 });
 
 test("a first layout is not used while a slow endpoint may know a later one", async () => {

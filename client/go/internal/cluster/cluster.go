@@ -25,7 +25,9 @@ type Config struct {
 	Dialer transport.Dialer
 	// GrownMembers are those that kv has saved in MembersFile, if it has seen a later layout than the first.
 	GrownMembers []wire.NodeID
-	MembersFile  string
+	// GrownFrom are the endpoints in the config file of those members. They may name former ones.
+	GrownFrom   []transport.Endpoint
+	MembersFile string
 	// Name is the cluster's name. If it is empty, the first node that answers decides it.
 	Name string
 	// Timeout applies to each call that has none of its own.

@@ -203,7 +203,9 @@ func (c *Cluster) adoptSeed(conn *transport.Conn, fresh *routing.Topology) (isTa
 func (c *Cluster) checkRemembered(fresh *routing.Topology) error {
 	remembered := c.config.GrownMembers
 	lacksMember := slices.ContainsFunc(remembered, func(node wire.NodeID) bool { return fresh.Node(node) == nil })
-	if !fresh.HasFirstLayout() || !lacksMember || !slices.Contains(remembered, fresh.Source) {
+	isConfigured := slices.ContainsFunc(c.config.GrownFrom, func(e transport.Endpoint) bool { return e.Node == fresh.Source })
+	isOfThisCluster := isConfigured || slices.Contains(remembered, fresh.Source)
+	if !fresh.HasFirstLayout() || !lacksMember || !isOfThisCluster {
 		return nil
 	}
 	return fmt.Errorf("node %s may have lost its data: it does not know the members that joined later. "+

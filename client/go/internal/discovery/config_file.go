@@ -236,7 +236,7 @@ func (f *configFile) readMembers() {
 			f.members = append(f.members, member)
 		}
 		if saved.HasLaterLayout {
-			f.grown = Grown{File: path, Members: append(f.grown.Members, member.Node)}
+			f.grown = Grown{File: path, Members: append(f.grown.Members, member.Node), Configured: configured}
 		}
 	}
 }

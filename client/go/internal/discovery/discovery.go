@@ -39,8 +39,10 @@ type Settings struct {
 
 // Grown is what kv remembers of a cluster that has changed its first layout. It is empty for any other.
 type Grown struct {
-	File    string
-	Members []wire.NodeID
+	// Configured are the config file's endpoints, which may name former members.
+	Configured []transport.Endpoint
+	File       string
+	Members    []wire.NodeID
 }
 
 // Complete fills in what the given settings lack. An empty path means the usual config file, which need not exist.

@@ -48,6 +48,8 @@ class Members:
     endpoints: tuple[Endpoint, ...] = ()
     has_later_layout: bool = False
     """The cluster has changed its first layout."""
+    configured: tuple[Endpoint, ...] = ()
+    """The config file's endpoints, which may name former members."""
 
     def check_not_forgotten_by(self, topology: Topology) -> None:
         """Refuses an initial member that has forgotten the later ones with its disk. It would answer as an empty cluster.
@@ -56,7 +58,8 @@ class Members:
         """
         saved = {member.node for member in self.endpoints}
         is_back_at_start = self.has_later_layout and topology.has_first_layout()
-        if is_back_at_start and topology.told_by in saved and not saved.issubset(topology.nodes):
+        is_of_this_cluster = any(it.node == topology.told_by for it in self.endpoints + self.configured)
+        if is_back_at_start and is_of_this_cluster and not saved.issubset(topology.nodes):
             node = topology.nodes.get(topology.told_by)
             raise ConnectError(
                 f"node {node.name if node else topology.told_by.hex()} may have lost its data: it does not know the members "
@@ -178,7 +181,7 @@ class _Config:
         if configured != self.endpoints:
             return Members()
         certified = tuple(member for member in members if member.node and not member.plain)
-        return Members(path, certified, saved.get("has_later_layout") is True)
+        return Members(path, certified, saved.get("has_later_layout") is True, tuple(configured))
 
     def token(self) -> str:
         """Reads the access token from ``token_file``."""

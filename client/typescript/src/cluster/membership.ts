@@ -234,7 +234,7 @@ export class Membership {
     const told = await fetchTopology(connection).finally(() => closing[Symbol.dispose]());
     if (told instanceof KvorumError) return refuse(told.message, told instanceof RequestError ? told : undefined);
     const { remembered } = this.#settings;
-    if (remembered?.hasLaterLayout && told.hasForgotten(remembered.members.flatMap(({ node }) => node ?? []))) {
+    if (remembered?.hasLaterLayout && told.hasForgotten(remembered)) {
       return refuse(
         `node ${told.nameOf(connection.node)} may have lost its data, because it does not know the members that joined later. ` +
           `Start the other nodes. If they are lost for good, delete ${remembered.path} to use the cluster without their data`,

@@ -1,5 +1,6 @@
 // The cluster as one node knew it a moment ago. Nodes forward misrouted requests, so a stale topology costs only a hop.
 
+import type { Remembered } from "../config/file.ts";
 import type { Bucket, Node, Request, Settings, TopologyDone } from "../wire/messages.ts";
 import { Layout, type Table } from "./layout.ts";
 import { keyOf, partOf } from "./requests.ts";
@@ -48,9 +49,10 @@ export class Topology {
     return other.hasFirstLayout && !this.hasFirstLayout && !this.owners.every((owner) => other.nodes.has(owner));
   }
 
-  /** Whether this is a first layout from one of these members that lacks another of them. */
-  hasForgotten(members: string[]): boolean {
-    return this.hasFirstLayout && members.includes(this.source.node) && !members.every((member) => this.nodes.has(member));
+  /** Whether this is a first layout from a remembered or former member, which lacks a remembered one. */
+  hasForgotten({ members, configured }: Remembered): boolean {
+    const isOfThisCluster = [...members, ...configured].some(({ node }) => node === this.source.node);
+    return this.hasFirstLayout && isOfThisCluster && members.some(({ node }) => node !== undefined && !this.nodes.has(node));
   }
 
   /** Whether the node that gave this topology reaches most of the members. */

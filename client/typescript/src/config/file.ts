@@ -110,6 +110,8 @@ export async function readConfigFile(path: string): Promise<ConfigFile> {
 export interface Remembered {
   path: string;
   members: Endpoint[];
+  /** The config file's endpoints, which may name former members. */
+  configured: Endpoint[];
   /** Whether the cluster has changed its first layout. */
   hasLaterLayout: boolean;
 }
@@ -123,7 +125,7 @@ export async function readRemembered({ path: configPath, endpoints, identity }: 
     const configured = endpointsIn(saved.configured, path);
     if (configured.length !== endpoints.length || !configured.every((each) => isAmong(endpoints, each))) return undefined;
     const members = endpointsIn(saved.members, path).filter((each) => each.node !== undefined && each.transport === "tls");
-    return { path, members, hasLaterLayout: saved.has_later_layout === true };
+    return { path, members, configured, hasLaterLayout: saved.has_later_layout === true };
   } catch {
     // The file is only a cache.
     return undefined;
