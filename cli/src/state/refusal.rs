@@ -133,18 +133,8 @@ impl Refusal {
             Refusal::NoRoom { .. } => {
                 one("Give it a larger disk or a lower weight, or add more nodes.")
             }
-            Refusal::TooFew { bucket, setting: "n", .. }
-                if bucket.as_str() == S3_STATE_BUCKETS[1] =>
-            {
-                vec![format!(
-                    "S3 gateways use it for the uploads to other buckets with N = 5. Once those are deleted: kv bucket delete {bucket} --force --s3-state"
-                )]
-            }
-            Refusal::TooFew { setting: "n", .. } => {
-                one("Let another node join in the same change: kv cluster plan.")
-            }
             Refusal::TooFew { bucket, setting, nodes, .. } => {
-                vec![format!("Keep more nodes, or: kv bucket set {bucket} --{setting} {nodes}")]
+                vec![advice_for_too_few(bucket, setting, *nodes)]
             }
             Refusal::Answers { name } => {
                 vec![format!(
@@ -166,6 +156,17 @@ impl Refusal {
             | Refusal::NobodyLeft
             | Refusal::Layout(_) => Vec::new(),
         }
+    }
+}
+
+/// What to do if a bucket's `setting` needs more than `nodes` nodes.
+fn advice_for_too_few(bucket: &BucketName, setting: &str, nodes: usize) -> String {
+    match setting {
+        "n" if bucket.as_str() == S3_STATE_BUCKETS[1] => format!(
+            "S3 gateways use it for the uploads to other buckets with N = 5. Once those are deleted: kv bucket delete {bucket} --force --s3-state"
+        ),
+        "n" => "Let another node join in the same change: kv cluster plan.".to_owned(),
+        _ => format!("Keep more nodes, or: kv bucket set {bucket} --{setting} {nodes}"),
     }
 }
 
