@@ -24,7 +24,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use kvorum_protocol::codec::{DecodeError, Reader, Wire, Writer};
 use kvorum_protocol::message::ChangePhase;
-use kvorum_ring::{ClassId, Layout, NodeId};
+use kvorum_ring::{ClassId, Layout, LayoutInput, NodeId};
 
 pub use found::{EpochFileState, StoreIds};
 pub use kept::{Accepted, Ballot, Decree, Kept, Vote, Walked};
@@ -201,6 +201,11 @@ impl Epoch {
         self.target().is_some_and(|target| self.lacks_majority(target))
     }
 
+    /// Whether the layout in force has a member that is not gone, so that a change can be cancelled.
+    pub(crate) fn has_remaining_member(&self) -> bool {
+        self.present(&self.layout).next().is_some()
+    }
+
     /// Whether a node that is gone is still a member of the layout in force.
     pub fn has_lost_member(&self) -> bool {
         self.layout.members().iter().any(|member| self.gone.contains(&member.id))
@@ -289,6 +294,26 @@ impl Epoch {
             losses.saturating_add((anew || next.lacks_majority(&next.layout)).into())
         });
         next
+    }
+
+    /// Amends an epoch whose layout has no member left, so that its change can finish; cancelling would leave no owner at all. If the
+    /// change is stuck, its target becomes a layout of the new owners that remain. `None` if there are none.
+    pub(crate) fn onto_remaining_owners(self) -> Option<Epoch> {
+        let stuck = self.target()?;
+        if !self.is_stuck() {
+            return Some(self);
+        }
+        let remaining = stuck.members().iter().filter(|member| !self.gone.contains(&member.id));
+        let last_version = self.last_version + 1;
+        let input = LayoutInput {
+            lineage: self.lineage(),
+            version: last_version,
+            partitions: stuck.partitions(),
+            classes: stuck.classes().collect(),
+            members: remaining.cloned().collect(),
+        };
+        let target = Arc::new(Layout::plan(input, Some(stuck)).ok()?);
+        Some(Epoch { since: self.number, last_version, phase: Phase::Copying { target }, ..self })
     }
 
     /// Removes leaving nodes that have handed over everything on these disks.

@@ -211,6 +211,24 @@ fn nothing_moves_without_consent_and_of_two_operators_one_wins_and_can_cancel() 
 }
 
 #[test]
+fn a_forced_recovery_finishes_a_change_whose_old_members_are_all_lost() {
+    let mut site = Site::start(1);
+    site.patiently(&["put", "kept", "value"]);
+    site.add("n2");
+    add_paused(&mut site, "n3");
+    cluster(&site, "commit --replace n1=n2 --join n3 --yes").expect(0);
+    site.has_one_epoch();
+    until("n2 has copied", || (node(&status(&site), "n2")["duty"]["done"] == true).then_some(()));
+    site.kill("n1");
+    site.kill("n3");
+    let refused = cluster(&site, "lost n1 n3 --yes").expect(REFUSED);
+    assert!(refused.stderr.contains("--force-recovery"), "{}", refused.stderr);
+    cluster(&site, "lost n1 n3 --force-recovery --yes --wait").expect(0);
+    assert_eq!(site.patiently(&["get", "kept"]).text(), "value");
+    site.is_healthy();
+}
+
+#[test]
 fn rebalancing_continues_when_disks_are_wiped_midway() {
     let mut site = Site::start(3);
     let application = Application::start(&site);

@@ -108,9 +108,26 @@ impl Loss {
 
 /// Checks that enough nodes are up to agree on the loss: a majority of the layout's members, or all remaining ones for a forced recovery.
 fn check_voters(survey: &Survey, lost: &BTreeSet<NodeId>, anew: bool) -> Result<(), Refusal> {
-    let members = survey.cluster.layout.members().iter().map(|member| member.id);
-    let voters: Vec<NodeId> = members.filter(|node| !survey.is_gone(*node)).collect();
-    let left: Vec<NodeId> = voters.iter().copied().filter(|node| !lost.contains(node)).collect();
+    let remaining = |layout: &Layout| -> Vec<NodeId> {
+        layout.members().iter().map(|member| member.id).filter(|it| !survey.is_gone(*it)).collect()
+    };
+    let without_lost = |nodes: &[NodeId]| -> Vec<NodeId> {
+        nodes.iter().copied().filter(|node| !lost.contains(node)).collect()
+    };
+    let new_owners = survey.cluster.target().map(remaining).unwrap_or_default();
+    let mut voters = remaining(&survey.cluster.layout);
+    if voters.is_empty() {
+        voters.clone_from(&new_owners);
+    }
+    let (mut left, survivors) = (without_lost(&voters), without_lost(&new_owners));
+    if left.is_empty() && !survivors.is_empty() {
+        // A forced recovery can still finish the change, with what its new owners have copied.
+        if !anew {
+            let lost = survey.names(lost.iter().copied());
+            return Err(Refusal::NoMajority { left: 0, voters: voters.len(), lost });
+        }
+        left = survivors;
+    }
     let is_up = |node: &NodeId| survey.cluster.member(*node).is_some_and(|member| member.up);
     let down = survey.names(left.iter().copied().filter(|node| !is_up(node)));
     let needed = if anew { left.len() } else { voters.len() / 2 + 1 };

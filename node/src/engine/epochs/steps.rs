@@ -115,6 +115,9 @@ impl RequestContext<'_> {
     fn cancelling(&self) -> Asked {
         let epoch = &self.view.epoch;
         match &epoch.phase {
+            Phase::Copying { .. } if !epoch.has_remaining_member() => {
+                Err(ChangeRefusal::NobodyLeft)
+            }
             Phase::Copying { target } => Ok(Some(epoch.cancelled(target.clone()))),
             Phase::HandingOver { former } if former.name().version == epoch.last_version => {
                 Ok(None)
@@ -143,9 +146,11 @@ impl RequestContext<'_> {
             }
         }
         let wanted = epoch.without(&nodes, anew);
-        if wanted.people().is_empty() {
-            return Err(ChangeRefusal::NobodyLeft);
-        }
+        let wanted = if wanted.has_remaining_member() {
+            wanted
+        } else {
+            wanted.onto_remaining_owners().ok_or(ChangeRefusal::NobodyLeft)?
+        };
         Ok((!nodes.is_empty()).then_some(wanted))
     }
 
