@@ -320,7 +320,7 @@ fn need(request: &Request) -> Need<'_> {
         Request::TasksFloor { .. } | Request::BucketVacancy { .. } => Need::Operator,
         Request::Tombstones(_) | Request::Cluster(_) | Request::Change(_) => Need::Operator,
         Request::TokenCreate(_) | Request::TokenList(_) | Request::TokenRevoke(_) => Need::Operator,
-        Request::CertificateRevoke(_) => Need::Operator,
+        Request::TokenExport(_) | Request::CertificateRevoke(_) => Need::Operator,
     }
 }
 

@@ -502,6 +502,28 @@ crate::wire_struct! {
     }
 }
 
+crate::wire_struct! {
+    /// A token with all that another cluster needs to accept it.
+    pub struct ExportedToken {
+        /// Its id.
+        pub id: TokenId,
+        /// Its definition, with the digest of its secret.
+        pub terms: TokenTerms,
+        /// Its further rights, with the secret of an S3 key.
+        pub scope: TokenScope,
+        /// When it was revoked, if it was.
+        pub revoked_at_ms: Option<u64>,
+    }
+}
+
+crate::wire_struct! {
+    /// All tokens for a backup, ascending by id, revoked and expired ones included.
+    pub struct ExportedTokens {
+        /// The tokens.
+        pub tokens: Vec<ExportedToken>,
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::{

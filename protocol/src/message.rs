@@ -20,8 +20,8 @@ use crate::context::Context;
 use crate::version::Replaces;
 
 pub use crate::access::{
-    AccessRefusal, ListedToken, Needed, Revocation, TokenCreate, TokenRevoke, TokenScope,
-    TokenTerms, Tokens,
+    AccessRefusal, ExportedToken, ExportedTokens, ListedToken, Needed, Revocation, TokenCreate,
+    TokenRevoke, TokenScope, TokenTerms, Tokens,
 };
 pub use crate::certificate::{CertificateErrors, CertificateRevoke, RevocationLists};
 pub use catalog::{BucketRevision, CatalogList, CatalogState, CatalogStatus};

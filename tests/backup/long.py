@@ -6,6 +6,7 @@ import json
 import os
 import random
 import re
+import shutil
 import statistics
 import subprocess
 import threading
@@ -48,6 +49,26 @@ def put_random(bucket, numbers):
 
     with ThreadPoolExecutor(4) as pool:
         list(pool.map(put, range(0, len(numbers), 250)))
+
+
+@pytest.mark.parametrize("content", ["1,000,000 keys of 256 bytes", "16 values of 64 MiB"])
+def test_cost_of_encryption(content):
+    with Cluster() as site:
+        bucket = site.cluster(3).connect().bucket()
+        if "keys" in content:
+            put_random(bucket, range(1_000_000))
+        else:
+            for number in range(16):
+                site.kv("put", f"film-{number}", stdin=os.urandom(64 * MIB))
+        (site.dir / "secret").write_text("the passphrase of a test")
+        kinds = {"plain": [], "encrypted": ["--passphrase-file", "secret"]}
+        seconds = {kind: [] for kind in kinds}
+        for _ in range(7):
+            for kind, options in kinds.items():
+                seconds[kind].append(timed(site, "backup", "create", kind, *options)[1])
+                shutil.rmtree(site.dir / kind)
+    plain, encrypted = map(statistics.median, seconds.values())
+    print(f"\n{content}: {plain:.2f} s plain, {encrypted:.2f} s encrypted: {encrypted / plain - 1:+.0%}")
 
 
 @pytest.mark.parametrize("keys", [100_000, 1_000_000])

@@ -6,7 +6,7 @@ use clap::Subcommand;
 use kvorum_client::{Client, OperationError};
 use kvorum_protocol::access::{PrefixGrant, S3Role, S3Secret};
 use kvorum_protocol::message::{ListedToken, TokenScope, TokenTerms};
-use kvorum_protocol::{AccessToken, Grant, Key, Rights, TokenName};
+use kvorum_protocol::{AccessToken, Grant, Key, Rights, TokenId, TokenName};
 use kvorum_ring::NodeId;
 use serde_json::{Value, json};
 
@@ -249,7 +249,7 @@ async fn revoke_one(
 ) -> Outcome<Vec<ListedToken>> {
     let done = client.revoke_token_and_confirm(token.id, units::now_ms()).await;
     let (done, missed) = done.map_err(|error| failed(client, "revoke the token", &error))?;
-    warn_of_missed(client, &missed, token, output);
+    warn_of_missed(client, &missed, token.id, output);
     Ok(done.answer.tokens)
 }
 
@@ -305,13 +305,14 @@ async fn revoke(client: &Client, wanted: &str, output: Output) -> Outcome<ExitCo
     ))
 }
 
-fn warn_of_missed(client: &Client, nodes: &[NodeId], token: &ListedToken, output: Output) {
+/// Warns of the nodes that have not confirmed the revocation of a token.
+pub(crate) fn warn_of_missed(client: &Client, nodes: &[NodeId], token: TokenId, output: Output) {
     let missed = Vec::from_iter(nodes.iter().map(|node| client.topology().name_of(*node)));
     if !missed.is_empty() {
         output.warn(&format!(
             "{} did not confirm the revocation, and may accept token {} until gossip brings it.",
             missed.join(", "),
-            token.id
+            token
         ));
     }
 }

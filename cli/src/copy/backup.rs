@@ -16,9 +16,13 @@ mod chain;
 mod choice;
 mod create;
 mod credentials;
+mod encryption;
+mod key_files;
 mod location;
 mod loss_check;
 mod maintain;
+mod packing;
+mod passphrase;
 mod proxy_pages;
 mod prune;
 mod repository;
@@ -26,6 +30,7 @@ pub(crate) mod restore;
 mod s3;
 mod source;
 mod store_error;
+mod tokens;
 
 use choice::Choice;
 use location::Location;
@@ -34,6 +39,7 @@ pub(crate) const EXAMPLES: &str = "\
 Examples:
   kv backup create backups                 full the first time, then incremental
   kv backup create s3://acme/kv --full     needs AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY
+  kv backup create vault --passphrase-file secret.txt --with-tokens
   kv backup ls backups
   kv backup verify backups                 reads every file
   kv backup prune backups --keep-full 4
@@ -60,6 +66,9 @@ pub(crate) enum BackupVerb {
     /// Remove old backups, and the files of runs that were interrupted before the newest backup
     #[command(after_help = EXAMPLES)]
     Prune(prune::PruneArguments),
+    /// Add or remove a passphrase of an encrypted repository
+    #[command(subcommand)]
+    Passphrase(passphrase::PassphraseVerb),
 }
 
 pub(crate) async fn run(verb: BackupVerb, output: Output) -> Outcome<ExitCode> {
@@ -70,6 +79,7 @@ pub(crate) async fn run(verb: BackupVerb, output: Output) -> Outcome<ExitCode> {
             maintain::verify(&location.open(output).await?, backup, output).await
         }
         BackupVerb::Prune(options) => prune::run(&options, output).await,
+        BackupVerb::Passphrase(verb) => passphrase::run(&verb, output).await,
     }?;
     Ok(ExitCode::Success)
 }

@@ -1,4 +1,4 @@
-//! Planted bugs of backup, restore and mirror, which `tests/backup/randomised` must find.
+//! Planted bugs of backup, restore and mirror, which `tests/backup/randomised` and `tests/backup/test_encryption.py` must find.
 //!
 //! With the `planted` feature, the environment variable `KVORUM_PLANTED` arms one by its name. Without it, the compiler removes their code.
 
@@ -20,6 +20,20 @@ pub(super) enum Planted {
     AbsenceNotRestored,
     /// Bug 387: the mirror keeps an S3 configuration that the source lacks.
     AbsenceNotMirrored,
+    /// Bug 531: the first key file replaces that of a simultaneous run.
+    KeyFileOverwritten,
+    /// Bug 532: all files are encrypted with one key and one nonce.
+    SaltRepeated,
+    /// Bug 533: a file can be read under another name.
+    PathNotAuthenticated,
+    /// Bug 534: the names of parts show their bucket and their hash.
+    PlainPartNames,
+    /// Bug 535: an earlier release cannot read the format of an encrypted file.
+    FormatHidden,
+    /// Bug 536: a passphrase is ignored if the repository is not encrypted.
+    PlaintextAccepted,
+    /// Bug 537: a restore makes revoked tokens valid.
+    RevocationsIgnored,
 }
 
 impl Planted {
@@ -33,6 +47,13 @@ impl Planted {
             Planted::LostValueEndsBackup => "385-lost-value-ends-backup",
             Planted::AbsenceNotRestored => "386-absence-not-restored",
             Planted::AbsenceNotMirrored => "387-absence-not-mirrored",
+            Planted::KeyFileOverwritten => "531-key-file-overwritten",
+            Planted::SaltRepeated => "532-salt-repeated",
+            Planted::PathNotAuthenticated => "533-path-not-authenticated",
+            Planted::PlainPartNames => "534-plain-part-names",
+            Planted::FormatHidden => "535-format-hidden",
+            Planted::PlaintextAccepted => "536-plaintext-accepted",
+            Planted::RevocationsIgnored => "537-revocations-ignored",
         }
     }
 

@@ -9,10 +9,10 @@ use bytes::Bytes;
 use kvorum_protocol::limits::DEADLINE_MAX_MS;
 use kvorum_protocol::message::{
     AtRiskPage, CatalogList, CertificateRevoke, ChangeAsk, ChangePhase, ChangeStep, ClusterAsk,
-    ClusterDone, ClusterMember, Diag, Diagnosis, HintsAsk, HintsDone, ListAtRisk, Nothing, Repair,
-    RepairDone, RepairTarget, Request, RequestError, RequestOptions, Response, RevocationLists,
-    StatusDone, TasksAsk, TasksDone, TokenCreate, TokenRevoke, TokenScope, TokenTerms, Tokens,
-    TombstonesDone, Why, WhyDone,
+    ClusterDone, ClusterMember, Diag, Diagnosis, ExportedTokens, HintsAsk, HintsDone, ListAtRisk,
+    Nothing, Repair, RepairDone, RepairTarget, Request, RequestError, RequestOptions, Response,
+    RevocationLists, StatusDone, TasksAsk, TasksDone, TokenCreate, TokenRevoke, TokenScope,
+    TokenTerms, Tokens, TombstonesDone, Why, WhyDone,
 };
 use kvorum_protocol::{AccessToken, BucketName, Key, TokenId, Versioning};
 use kvorum_ring::{ClassId, KeyHash, Layout, NodeId, PartitionId};
@@ -338,6 +338,14 @@ impl Client {
     /// As for [`Client::create_token`].
     pub async fn list_tokens(&self) -> Result<Reply<Tokens>, OperationError> {
         self.ask_for_tokens(Request::TokenList(Nothing {}), READ).await
+    }
+
+    /// All access tokens with their digests and S3 secrets, for a backup. Operator only.
+    ///
+    /// # Errors
+    /// As for [`Client::create_token`].
+    pub async fn export_tokens(&self) -> Result<Reply<ExportedTokens>, OperationError> {
+        self.ask_any(Request::TokenExport(Nothing {}), READ, only!(Response::ExportedTokens)).await
     }
 
     /// Permanently revokes an access token. The nodes that this client reaches reject it at once, and the others within

@@ -126,6 +126,7 @@ fn requests(name: &str) -> Vec<Request> {
             scope: Default::default(),
         }),
         Request::TokenList(Nothing {}),
+        Request::TokenExport(Nothing {}),
         Request::TokenRevoke(TokenRevoke { id: TokenId(9), revoked_at_ms: 1 }),
         Request::CertificateRevoke(CertificateRevoke { list: Vec::new().into() }),
     ]

@@ -7,7 +7,9 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use kvorum_protocol::access::S3Role;
-use kvorum_protocol::message::{ListedToken, TokenScope, TokenTerms};
+use kvorum_protocol::message::{
+    ExportedToken, ExportedTokens, ListedToken, TokenScope, TokenTerms,
+};
 use kvorum_protocol::{TokenId, wire_struct};
 
 use crate::catalog::Catalog;
@@ -89,6 +91,17 @@ impl TokenTable {
     /// All tokens without their S3 secrets, sorted by id.
     pub(crate) fn list(&self) -> Vec<ListedToken> {
         self.entries.iter().map(|(id, entry)| self.listed(*id, entry)).collect()
+    }
+
+    /// All tokens with their digests and S3 secrets, sorted by id.
+    pub(crate) fn export(&self) -> ExportedTokens {
+        let tokens = self.entries.iter().map(|(id, entry)| ExportedToken {
+            id: *id,
+            terms: entry.terms.clone(),
+            scope: entry.scope.clone(),
+            revoked_at_ms: self.revoked_at_ms(*id, entry),
+        });
+        ExportedTokens { tokens: tokens.collect() }
     }
 
     /// The tokens that S3 gateways honour, with their secrets.

@@ -200,6 +200,7 @@ pub fn takes(request: &Request) -> bool {
             | Request::BucketVacancy { .. }
             | Request::TokenCreate(_)
             | Request::TokenList(_)
+            | Request::TokenExport(_)
             | Request::GatewayTokens(_)
     )
 }

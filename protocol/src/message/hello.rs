@@ -62,10 +62,12 @@ impl Features {
     pub const PLACEMENTS: Features = Features(8192);
     /// The node can replace a CRDT state or a `lossy-lww` value with an exported one. An older node would merge them.
     pub const STATE_REPLACEMENT: Features = Features(16384);
+    /// The node exports its tokens for a backup.
+    pub const TOKEN_EXPORT: Features = Features(32768);
 
     /// All features known to this release.
     pub const KNOWN: Features =
-        Features(1 | 2 | 4 | 8 | 16 | 32 | 64 | 128 | 256 | 2048 | 4096 | 8192 | 16384);
+        Features(1 | 2 | 4 | 8 | 16 | 32 | 64 | 128 | 256 | 2048 | 4096 | 8192 | 16384 | 32768);
 
     /// Whether this set includes all features of `other`.
     pub fn contains(self, other: Features) -> bool {

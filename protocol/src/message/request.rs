@@ -385,6 +385,8 @@ crate::wire_enum! {
             /// The list. It needs the same rights as the usual request for it.
             list: CatalogList,
         },
+        /// All access tokens with their digests and S3 secrets, for a backup. Answered by `ExportedTokens`. Operator only.
+        46 = TokenExport(nothing: Nothing),
         /// Start the upload of a large value. Answered by `Put`; the actor of its dot is the upload id.
         50 = BeginUpload(begin: BeginUpload),
         /// Ask where to store a part. Answered by `Placed`.
@@ -481,6 +483,7 @@ impl Request {
             Request::Update(Update { replaces: Some(_), .. }) => {
                 return Features::STATE_REPLACEMENT;
             }
+            Request::TokenExport(_) => return Features::TOKEN_EXPORT,
             Request::BeginUpload(_) | Request::Uploads(_) => return Features::LARGE_VALUES,
             Request::LocalList { .. }
             | Request::Change(ChangeAsk { step: ChangeStep::StartCatalog, .. }) => {

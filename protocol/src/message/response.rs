@@ -16,7 +16,7 @@ use super::watch::{BatchStateDone, DigestPage, KeyState, RecentPage};
 use super::why::WhyDone;
 use crate::Versioning;
 use crate::about::About;
-use crate::access::Tokens;
+use crate::access::{ExportedTokens, Tokens};
 use crate::certificate::RevocationLists;
 use crate::context::Context;
 use crate::key::Key;
@@ -344,6 +344,8 @@ crate::wire_enum! {
         40 = Tokens(done: Tokens),
         /// The certificate revocation lists that the node enforces.
         43 = RevocationLists(done: RevocationLists),
+        /// All access tokens with their digests and S3 secrets.
+        46 = ExportedTokens(done: ExportedTokens),
         /// Where to store a part of a large value.
         51 = Placed(done: Placed),
         /// A piece was stored, but is not durable yet.

@@ -15,18 +15,18 @@ use kvorum_protocol::message::{
     AccessRefusal, ArgumentKind, AtRiskPage, BatchGet, BatchGetDone, BatchPut, BatchPutDone,
     BeginUpload, Bucket, BucketRequest, BucketRevision, BucketSet, BucketSettings, Buckets,
     CatalogList, CatalogState, CatalogStatus, CertificateErrors, CertificateRevoke, ChangeRefusal,
-    CorruptKey, Delete, DepartedNode, Diag, DiagSection, Diagnosis, DiskFault, DiskRoom, Features,
-    FinishUpload, Get, GetDone, GetOutcome, GetRange, GetValue, Greeting, Hello, HintsAsk,
-    HintsDone, LargeValueStatus, LayoutLabel, LimitKind, List, ListAtRisk, ListDone, ListItem,
-    ListedToken, LocatePart, LogStatus, LongHistories, LongHistory, MergedDone, Needed, NodeStatus,
-    Nothing, OpenUpload, OwnerCause, OwnerFailure, PartHolders, PeerStatus, PieceDone, PlacePart,
-    Placed, Put, PutDone, PutItem, PutOutcome, PutPiece, RangeDone, ReclaimState, Repair,
-    RepairDone, RepairHolding, RepairTarget, RepairedOwner, RepairedValue, Request, RequestError,
-    RequestOptions, Response, RevocationLists, SealPart, Sealed, StatusDone, TakeParts,
-    TargetHints, Task, TaskKind, TaskState, TaskStatus, TasksAsk, TasksDone, TokenCreate,
-    TokenRevoke, TokenTerms, Tokens, TombstonesDone, TopologyDone, TopologyNode, UnverifiedRange,
-    Update, UpdateDone, UploadRequest, UploadedPart, UploadedParts, Uploads, ValueAtRisk,
-    ValueCount, WaitingTombstones, Welcome, Why,
+    CorruptKey, Delete, DepartedNode, Diag, DiagSection, Diagnosis, DiskFault, DiskRoom,
+    ExportedToken, ExportedTokens, Features, FinishUpload, Get, GetDone, GetOutcome, GetRange,
+    GetValue, Greeting, Hello, HintsAsk, HintsDone, LargeValueStatus, LayoutLabel, LimitKind, List,
+    ListAtRisk, ListDone, ListItem, ListedToken, LocatePart, LogStatus, LongHistories, LongHistory,
+    MergedDone, Needed, NodeStatus, Nothing, OpenUpload, OwnerCause, OwnerFailure, PartHolders,
+    PeerStatus, PieceDone, PlacePart, Placed, Put, PutDone, PutItem, PutOutcome, PutPiece,
+    RangeDone, ReclaimState, Repair, RepairDone, RepairHolding, RepairTarget, RepairedOwner,
+    RepairedValue, Request, RequestError, RequestOptions, Response, RevocationLists, SealPart,
+    Sealed, StatusDone, TakeParts, TargetHints, Task, TaskKind, TaskState, TaskStatus, TasksAsk,
+    TasksDone, TokenCreate, TokenRevoke, TokenTerms, Tokens, TombstonesDone, TopologyDone,
+    TopologyNode, UnverifiedRange, Update, UpdateDone, UploadRequest, UploadedPart, UploadedParts,
+    Uploads, ValueAtRisk, ValueCount, WaitingTombstones, Welcome, Why,
 };
 use kvorum_protocol::{
     About, AccessToken, Actor, BucketName, Change, Clock, Coding, ContentHash, Context,
@@ -281,6 +281,16 @@ fn listed_token() -> ListedToken {
     }
 }
 
+fn exported_tokens() -> Response {
+    let exported = ExportedToken {
+        id: token().id(),
+        terms: token_terms(),
+        scope: versions::scope(),
+        revoked_at_ms: Some(1_795_000_000_000),
+    };
+    Response::ExportedTokens(ExportedTokens { tokens: vec![exported] })
+}
+
 fn batch_put() -> Request {
     let items =
         [("a", Replaces::Latest), ("b", Replaces::Nothing)].map(|(name, replaces)| PutItem {
@@ -364,6 +374,7 @@ pub(crate) fn requests() -> Vec<Request> {
         consensus::requests().into_iter().chain(versions::requests()).chain(watch::requests());
     requests.extend(of_uploads().into_iter().chain(change::requests()).chain(later));
     requests.extend([Request::LocalList { list: CatalogList::Buckets }, replacement()]);
+    requests.push(Request::TokenExport(Nothing {}));
     requests
 }
 
@@ -936,6 +947,7 @@ pub(crate) fn responses() -> Vec<Response> {
     responses.push(Response::Cluster(change::cluster_done()));
     responses.extend(versions::responses());
     responses.extend(watch::responses());
+    responses.push(exported_tokens());
     responses
 }
 

@@ -94,6 +94,7 @@ const REQUESTS: &[&str] = &[
     "put-version-request",
     "local-list-request",
     "update-replace-request",
+    "token-export-request",
 ];
 
 /// The files of `samples::responses`, in order: an error of each code first.
@@ -179,6 +180,7 @@ const RESPONSES: &[&str] = &[
     "state-response",
     "batch-state-response",
     "recent-response",
+    "exported-tokens-response",
 ];
 
 /// The files of `samples::greetings`, in order.

@@ -9,12 +9,14 @@ use kvorum_protocol::{BucketName, ContentHash, Key, Part};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
+use crate::copy::backup::encryption::MasterKey;
 use crate::copy::backup::repository::{Repository, backup_of};
 use crate::copy::disks::OwnerDisks;
+use crate::copy::planted::Planted;
 use crate::copy::scan::ABSENT;
 use crate::terminal::failure::{Failure, Outcome};
 
-/// The version of the repository's format.
+/// The version of a manifest's format. The number 2 is taken: earlier releases read it from every encrypted file.
 pub(super) const FORMAT: u64 = 1;
 
 #[derive(Serialize, Deserialize)]
@@ -41,6 +43,9 @@ pub(super) struct Manifest {
     #[serde(default)]
     pub(super) chain_bytes: u64,
     pub(super) buckets: Vec<SavedBucket>,
+    /// The access tokens and S3 keys, if the backup has them.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) tokens: Option<File>,
 }
 
 /// What all backups of a repository cover.
@@ -164,7 +169,7 @@ impl Manifest {
             "backup": self.number, "kind": self.kind(), "cluster": self.scope.cluster, "began_ms": self.began_ms, "ended_ms": self.ended_ms,
             "buckets": Vec::from_iter(self.buckets.iter().map(|it| it.bucket.name.as_str())),
             "keys": keys, "changed": changed, "deleted": deleted, "left_out": self.left_out(), "bytes": bytes,
-            "follows_loss": self.follows_loss,
+            "follows_loss": self.follows_loss, "has_tokens": self.tokens.is_some(),
         })
     }
 }
@@ -201,20 +206,40 @@ pub(super) struct Parts {
 }
 
 impl Parts {
-    pub(super) fn folder(bucket: &BucketName, number: u64) -> String {
-        format!("{number}/parts/{bucket}")
+    /// The folder in which the backup of this number stores the parts of a bucket.
+    pub(super) fn folder(repository: &Repository, number: u64, bucket: &BucketName) -> String {
+        match Parts::naming_key(repository) {
+            Some(key) => format!("{number}/parts/{}", key.name_for(bucket.to_string().as_bytes())),
+            None => format!("{number}/parts/{bucket}"),
+        }
     }
 
-    pub(super) fn file(&self, hash: ContentHash) -> String {
-        format!(
-            "{}/{}",
-            Parts::folder(&self.bucket, *self.stored_by.get(&hash.0).unwrap_or(&0)),
-            hex(hash)
-        )
+    /// The file in which the backup of this number stores a part.
+    pub(super) fn file_in(
+        repository: &Repository,
+        number: u64,
+        bucket: &BucketName,
+        hash: ContentHash,
+    ) -> String {
+        let name = match Parts::naming_key(repository) {
+            // The plain hash would show whether the repository has a known file.
+            Some(key) => key.name_for(format!("{bucket}/{}", hex(hash)).as_bytes()),
+            None => hex(hash),
+        };
+        format!("{}/{name}", Parts::folder(repository, number, bucket))
+    }
+
+    fn naming_key(repository: &Repository) -> Option<&MasterKey> {
+        repository.key().filter(|_| !Planted::PlainPartNames.is_armed())
+    }
+
+    pub(super) fn file(&self, repository: &Repository, hash: ContentHash) -> String {
+        let number = *self.stored_by.get(&hash.0).unwrap_or(&0);
+        Parts::file_in(repository, number, &self.bucket, hash)
     }
 
     pub(super) async fn read(&self, repository: &Repository, part: &Part) -> Outcome<Bytes> {
-        let file = self.file(part.hash);
+        let file = self.file(repository, part.hash);
         let bytes = repository.read(&file).await?;
         if !is_part(&bytes, part) {
             return Err(repository.damaged(&file, "holds another part"));
@@ -286,7 +311,8 @@ impl Chain {
         let mut files = Vec::new();
         for saved in self.saved() {
             let parts = saved.read_parts(&self.repository).await?;
-            files.extend(parts.stored_by.keys().map(|hash| parts.file(ContentHash(*hash))));
+            let hashes = parts.stored_by.keys().copied().map(ContentHash);
+            files.extend(hashes.map(|hash| parts.file(&self.repository, hash)));
             for Chunk { keys, data } in &saved.chunks {
                 files.extend([keys.name.clone(), data.name.clone()]);
             }
@@ -294,6 +320,8 @@ impl Chain {
                 files.push(list.name.clone());
             }
         }
+        let tokens = self.manifests.iter().flat_map(|manifest| &manifest.tokens);
+        files.extend(tokens.map(|file| file.name.clone()));
         Ok(files)
     }
 

@@ -19,10 +19,12 @@ use crate::connect::find_and_connect;
 use crate::copy::backup::chain::{
     Chain, Chunk, Counts, Cursor, FORMAT, File, Manifest, SavedBucket, Scope, hex, parts_of,
 };
+use crate::copy::backup::key_files::{self, Passphrase};
 use crate::copy::backup::location::Location;
 use crate::copy::backup::loss_check::{LossCheck, Survivors};
 use crate::copy::backup::repository::Repository;
 use crate::copy::backup::source::{Read, Reuse, Source, Stored};
+use crate::copy::backup::tokens;
 use crate::copy::followed_nodes::FollowedNodes;
 use crate::copy::planted::Planted;
 use crate::copy::scan::{ABSENT, Batch, KeyRange, lower, retry};
@@ -68,6 +70,9 @@ pub(crate) struct CreateArguments {
     /// Only keys that begin with this
     #[arg(long, default_value = "", hide_default_value = true, allow_hyphen_values = true)]
     prefix: OsString,
+    /// Also save the access tokens and S3 keys; needs a passphrase and the operator's certificate
+    #[arg(long, requires = "passphrase_file")]
+    with_tokens: bool,
     #[command(flatten)]
     connection: ConnectionArguments,
 }
@@ -83,40 +88,65 @@ impl CreateArguments {
     }
 }
 
+/// How a run reaches the cluster and opens the repository.
+struct Access {
+    client: Client,
+    has_token: bool,
+    passphrase: Option<Passphrase>,
+}
+
 pub(super) async fn run(options: &CreateArguments, output: Output) -> Outcome<()> {
+    let passphrase = options.location.passphrase()?;
     let patience = deadline(&options.connection);
     let (found, client) =
         find_and_connect(&options.connection, output, |it| it.deadline(patience)).await?;
-    let has_token = found.token.is_some();
-    match attempt(&client, has_token, options, None, output).await {
+    if options.with_tokens {
+        // A missing right must fail the command before it changes the repository.
+        tokens::export(&client).await?;
+    }
+    let access = Access { client, has_token: found.token.is_some(), passphrase };
+    match attempt(&access, options, None, output).await {
         Err(damage) if Repository::is_damaged(&damage) && !options.no_reuse => {
             output.warn(&format!(
                 "{}. Trying a full backup that needs no earlier file. Run kv backup verify.",
                 damage.message()
             ));
-            attempt(&client, has_token, options, Some(&damage), output).await
+            attempt(&access, options, Some(&damage), output).await
         }
         result => result,
     }
 }
 
-/// After `damage` in the repository, this uses nothing of the earlier backups but the newest manifest that is readable.
-async fn attempt(
-    client: &Client,
-    has_token: bool,
+/// What a run has found and checked before it writes the backup's files.
+struct Start {
+    /// The earlier backups that this one may use, in the repository with its key.
+    chain: Chain,
+    is_shortened: bool,
+    number: u64,
+    /// The newest manifest that is readable.
+    last_readable: Option<Manifest>,
+    buckets: Vec<Bucket>,
+    began_ms: u64,
+}
+
+/// Refuses a repository or a cluster that does not fit. Only then does it give an empty repository its key.
+async fn start(
+    Access { client, passphrase, .. }: &Access,
     options: &CreateArguments,
-    damage: Option<&Failure>,
+    uses_chain: bool,
     output: Output,
-) -> Outcome<()> {
-    let uses_chain = !options.no_reuse && damage.is_none();
-    let repository = options.location.create(output).await?;
-    let scope = options.scope(client);
+) -> Outcome<Start> {
+    let repository = options.location.create(passphrase.as_ref(), output).await?;
     let numbers = repository.numbers().await?;
     let number = numbers.last().map_or(1, |newest| newest + 1);
-    let last_readable = check_scope(&repository, &numbers, &scope, uses_chain).await;
+    if passphrase.is_none() {
+        key_files::check_fits(&repository).await?;
+    }
+    let last_readable =
+        check_scope(&repository, &numbers, &options.scope(client), uses_chain).await;
     let last_readable = unless_overtaken(&repository, number, last_readable).await?;
     let previous = previous(&repository, if uses_chain { number - 1 } else { 0 }, output).await;
-    let (chain, is_shortened) = unless_overtaken(&repository, number, previous).await?;
+    let (mut chain, is_shortened) = unless_overtaken(&repository, number, previous).await?;
     repository.warn_of_other_owner(number - 1, output);
     repository.close_folders(number)?;
     let buckets = chosen_buckets(client, options, number).await?;
@@ -127,12 +157,34 @@ async fn attempt(
         Some(previous) => check_source(client, &buckets, previous, output).await?,
         None => repository.check_can_commit(output).await?,
     }
+    if let Some(passphrase) = passphrase.as_ref().filter(|_| repository.key().is_none()) {
+        chain.repository = key_files::create_first(&repository, number, passphrase, output).await?;
+    }
+    if !options.with_tokens && last_readable.as_ref().is_some_and(|it| it.tokens.is_some()) {
+        output
+            .warn("the previous backup has the tokens, but this one will not. Add --with-tokens.");
+    }
+    Ok(Start { chain, is_shortened, number, last_readable, buckets, began_ms })
+}
+
+/// After `damage` in the repository, this uses nothing of the earlier backups but the newest manifest that is readable.
+async fn attempt(
+    access: &Access,
+    options: &CreateArguments,
+    damage: Option<&Failure>,
+    output: Output,
+) -> Outcome<()> {
+    let uses_chain = !options.no_reuse && damage.is_none();
+    let Start { chain, is_shortened, number, last_readable, buckets, began_ms } =
+        start(access, options, uses_chain, output).await?;
+    let (client, repository) = (&access.client, chain.repository.clone());
+    let scope = options.scope(client);
     let nodes = FollowedNodes::follow(client, options.connection.timeout).await;
     nodes.warn_of_unseen_writes(
         "Writes that it has not passed on may be only in the next backup.",
         output,
     );
-    if options.buckets.is_empty() && has_token && !output.is_json() {
+    if options.buckets.is_empty() && access.has_token && !output.is_json() {
         name_buckets(&buckets, output);
     }
 
@@ -146,10 +198,12 @@ async fn attempt(
             }
             None => warn_if_uncompared(number, output),
         };
+        let tokens = backup.save_tokens(client, options).await?;
         repository.check_written(number).await?;
-        Ok((saved, disks, follows_loss))
+        key_files::check_fits(&repository).await?;
+        Ok((saved, tokens, disks, follows_loss))
     };
-    let (saved, disks, follows_loss) =
+    let (saved, tokens, disks, follows_loss) =
         match unless_overtaken(&repository, number, saving.await).await {
             Ok(saved) => saved,
             Err(failure) => {
@@ -173,6 +227,7 @@ async fn attempt(
         counts,
         chain_bytes: 0,
         buckets: saved,
+        tokens,
     };
     let manifest = unless_overtaken(&repository, number, measured(manifest, chain).await).await?;
     let manifest = commit(&repository, manifest, output).await?;
@@ -529,6 +584,19 @@ impl Backup {
             }
         }
         Ok(saved)
+    }
+
+    /// Call it last, so that the backup has the latest revocations.
+    async fn save_tokens(
+        &mut self,
+        client: &Client,
+        options: &CreateArguments,
+    ) -> Outcome<Option<File>> {
+        if !options.with_tokens {
+            return Ok(None);
+        }
+        let content = retry(deadline(&options.connection), || tokens::export(client)).await?;
+        self.write("tokens", content).await.map(Some)
     }
 
     fn loss_check<'a>(

@@ -1,4 +1,4 @@
-//! Where a backup repository is: a directory, or a path in an S3 store.
+//! Opens a backup repository: a directory or a path in an S3 store, with its passphrase if it is encrypted.
 
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
@@ -11,6 +11,7 @@ use kvorum_protocol::{BucketName, ErrorClass};
 use object_store::local::LocalFileSystem;
 
 use crate::connect::explain;
+use crate::copy::backup::key_files::{self, Passphrase};
 use crate::copy::backup::repository::Repository;
 use crate::copy::backup::s3;
 use crate::copy::directory;
@@ -25,6 +26,9 @@ const REMOTE_ADVICE: &str =
 pub(crate) struct Location {
     /// A directory, or s3://BUCKET/PATH; AWS_ENDPOINT_URL selects another store than Amazon's
     repository: PathBuf,
+    /// A file that contains the passphrase of an encrypted repository; with the first backup, this encrypts the repository
+    #[arg(long, value_name = "FILE", env = "KVORUM_PASSPHRASE_FILE", hide_env_values = true)]
+    passphrase_file: Option<PathBuf>,
 }
 
 impl Location {
@@ -60,8 +64,17 @@ impl Location {
         Ok(None)
     }
 
-    /// Opens the repository for a new backup, and creates its directory if necessary.
-    pub(super) async fn create(&self, output: Output) -> Outcome<Repository> {
+    /// Reads the passphrase. Call it once, because the file may be a pipe.
+    pub(super) fn passphrase(&self) -> Outcome<Option<Passphrase>> {
+        self.passphrase_file.as_deref().map(Passphrase::read).transpose()
+    }
+
+    /// Opens the repository for a new backup, and creates its directory if necessary. An empty one has no key yet.
+    pub(super) async fn create(
+        &self,
+        passphrase: Option<&Passphrase>,
+        output: Output,
+    ) -> Outcome<Repository> {
         let path = &self.repository;
         if self.url().is_none() {
             directory::check_is_local(path, REMOTE_ADVICE)?;
@@ -69,10 +82,24 @@ impl Location {
                 .map_err(|error| Failure::file("create", path, &error))?;
             check_syncs(path)?;
         }
-        self.open(output).await
+        self.open_with(passphrase, output).await
     }
 
     pub(super) async fn open(&self, output: Output) -> Outcome<Repository> {
+        self.open_with(self.passphrase()?.as_ref(), output).await
+    }
+
+    pub(super) async fn open_with(
+        &self,
+        passphrase: Option<&Passphrase>,
+        output: Output,
+    ) -> Outcome<Repository> {
+        let repository = self.open_store(output).await?;
+        let Some(passphrase) = passphrase else { return Ok(repository) };
+        Ok(key_files::unlock(&repository, passphrase, output).await?.unwrap_or(repository))
+    }
+
+    async fn open_store(&self, output: Output) -> Outcome<Repository> {
         let path = &self.repository;
         let name = self.repository.display().to_string();
         match self.url() {

@@ -3,13 +3,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use kvorum_protocol::message::KeyVersions;
+use kvorum_protocol::message::{ExportedToken, KeyVersions};
 use kvorum_protocol::{BucketName, Key};
 use serde::Serialize;
 use serde_json::json;
 
 use crate::copy::backup::chain::{Chain, Chunk, Counts, Manifest, Parts, parts_of};
 use crate::copy::backup::choice::Choice;
+use crate::copy::backup::key_files::KeyFiles;
 use crate::copy::backup::repository::Repository;
 use crate::copy::scan::ABSENT;
 use crate::terminal::exit_code::ExitCode;
@@ -33,6 +34,7 @@ pub(super) async fn list(repository: &Repository, output: Output) -> Outcome<()>
     for number in repository.numbers().await? {
         let manifest = match Manifest::read(repository, number).await {
             Ok(manifest) => manifest,
+            Err(failure) if failure == repository.needs_passphrase() => return Err(failure),
             Err(failure) => {
                 // The other backups are still listed.
                 result = Err(failure);
@@ -93,7 +95,10 @@ pub(super) async fn verify(
         Some(choice) => Some(choice.resolve(repository).await?),
         None => None,
     };
-    let report = check(repository, only, output).await?;
+    let mut report = check(repository, only, output).await?;
+    if let Some(key) = repository.key().filter(|_| only.is_none()) {
+        report.faults.extend(KeyFiles::read(repository).await?.faults(key));
+    }
     warn_of_losses(repository, only.unwrap_or(u64::MAX), output).await;
     if output.is_json() {
         output.report(&json!(report))?;
@@ -251,6 +256,9 @@ impl Check<'_> {
             is_intact &= !damage.lacks_list && damage.keys.is_empty();
             self.damage.insert(saved.bucket.name.clone(), damage);
         }
+        if let Some(file) = &manifest.tokens {
+            is_intact &= self.note(file.entries::<ExportedToken>(repository).await)?.is_some();
+        }
         if is_intact {
             step.end("intact");
         }
@@ -278,7 +286,7 @@ impl Check<'_> {
         }
         for entry in entries.unwrap_or_default() {
             for part in parts_of(&entry) {
-                let file = parts.file(part.hash);
+                let file = parts.file(repository, part.hash);
                 if !self.parts.contains_key(&file) {
                     let is_intact = self.note(parts.read(repository, part).await)?.is_some();
                     self.parts.insert(file.clone(), is_intact);

@@ -1,16 +1,18 @@
 //! The files of a backup repository, in a directory or an S3 store.
 //!
 //! ```text
-//! manifests/17            JSON: scope, buckets, and the names and hashes of the next three kinds of files
+//! manifests/17            JSON: scope, buckets, and the names and hashes of the next four kinds of files
 //! 17/ATTEMPT/keys-N       msgpack: sorted keys with their digests; 0 for a deleted key
 //! 17/ATTEMPT/data-N       msgpack: the values of those keys
 //! 17/ATTEMPT/parts-N      msgpack: for each part of a bucket's large values, the backup that stores it
-//! 17/parts/BUCKET/HASH    one part
+//! 17/ATTEMPT/tokens-N     msgpack: the access tokens and S3 keys, only if the repository is encrypted
+//! 17/parts/BUCKET/HASH    one part; if the repository is encrypted, HMACs stand for the bucket and the hash
 //! completed/17            empty; written after the manifest, so that the loss of the newest one is noticed
+//! keys/NAME               JSON: the master key of an encrypted repository, once for each passphrase
 //! pruned/12               empty; written before the backups up to 12 are removed
 //! ```
 //!
-//! A file is a zstd frame, followed by a skippable frame with the first 16 bytes of its BLAKE3 hash. It appears whole or not at all.
+//! A file appears whole or not at all. [`packing`](super::packing) describes its bytes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
@@ -24,7 +26,6 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use futures_util::{StreamExt, TryStreamExt};
-use kvorum_protocol::ContentHash;
 use object_store::{Error, ObjectStore, ObjectStoreExt, PutMode};
 use rustix::fs::getxattr;
 use tokio::task::spawn_blocking;
@@ -32,6 +33,10 @@ use tokio::time::{sleep, timeout};
 
 use crate::copy::backup::credentials::{
     CheckedCredentials, cause_without_secrets, is_of_credentials,
+};
+use crate::copy::backup::encryption::MasterKey;
+use crate::copy::backup::packing::{
+    FILE_BYTES, UnpackError, has_right_checksum, pack, split_checksum, unpack,
 };
 use crate::copy::backup::s3::{authority_advice, credentials_advice};
 use crate::copy::backup::store_error::{
@@ -43,12 +48,6 @@ use crate::terminal::exit_code::ExitCode;
 use crate::terminal::failure::{Failure, Outcome};
 use crate::terminal::files::{is_forbidden, is_unsupported};
 use crate::terminal::output::Output;
-
-/// The header of a skippable zstd frame of 16 bytes.
-const CHECKSUM_HEADER: [u8; 8] = [0x50, 0x2a, 0x4d, 0x18, 16, 0, 0, 0];
-
-/// No file is larger when it is decompressed.
-const FILE_BYTES: usize = 1 << 30;
 
 /// The longest gap in the numbers of backups. Commands try each missing number, so a foreign file named by a date would stall them.
 const MOST_MISSING_BACKUPS: u64 = 100_000;
@@ -91,6 +90,8 @@ pub(super) struct Repository {
     pub(super) name: Arc<str>,
     directory: Option<PathBuf>,
     credentials: Option<Arc<CheckedCredentials>>,
+    /// With it, all files are written encrypted, and only encrypted ones are read.
+    key: Option<Arc<MasterKey>>,
     /// The directory's device and inode when it was opened.
     identity: Option<(u64, u64)>,
     /// The files that this process has written, with their sizes.
@@ -111,6 +112,7 @@ impl Repository {
             name: name.into(),
             directory,
             credentials: None,
+            key: None,
             identity,
             written: Arc::default(),
             delay_output: Arc::default(),
@@ -120,6 +122,23 @@ impl Repository {
     /// Renews these credentials when the store says that they have expired.
     pub(super) fn renewing(self, credentials: Arc<CheckedCredentials>) -> Repository {
         Repository { credentials: Some(credentials), ..self }
+    }
+
+    pub(super) fn with_key(&self, key: Option<Arc<MasterKey>>) -> Repository {
+        Repository { key, ..self.clone() }
+    }
+
+    pub(super) fn key(&self) -> Option<&MasterKey> {
+        self.key.as_deref()
+    }
+
+    pub(super) fn is_directory(&self) -> bool {
+        self.directory.is_some()
+    }
+
+    pub(super) fn needs_passphrase(&self) -> Failure {
+        Failure::usage(format!("the repository {} is encrypted", self.name))
+            .advise("Give its passphrase with --passphrase-file.")
     }
 
     pub(super) fn warning_on(self, output: Output) -> Repository {
@@ -292,8 +311,9 @@ impl Repository {
 
     /// Stores a file unless it exists.
     pub(super) async fn create(&self, file: &str, content: Bytes) -> Outcome<()> {
+        let packed = pack(&content, file, self.key());
         let Some(directory) = &self.directory else {
-            let put = self.put(file, pack(&content).into(), PutMode::Create).await;
+            let put = self.put(file, packed.into(), PutMode::Create).await;
             // A retried request finds the file that its first attempt has written. And a proxy's login page can pass for a success.
             return match (put, self.read(file).await) {
                 (_, Ok(stored)) if stored == content => Ok(()),
@@ -304,7 +324,7 @@ impl Repository {
                 (Ok(()), _) => Err(self.not_kept(file)),
             };
         };
-        let created = create_file(&directory.join(file), &pack(&content));
+        let created = create_file(&directory.join(file), &packed);
         created.map_err(|error| {
             Failure::new(code_of(&error), format!("cannot write {}/{file}: {error}", self.name))
         })
@@ -312,8 +332,9 @@ impl Repository {
 
     /// Compresses and stores a file, and returns its size.
     pub(super) async fn write(&self, file: &str, content: Bytes) -> Outcome<u64> {
-        let packed =
-            spawn_blocking(move || pack(&content)).await.expect("compressing does not panic");
+        let (path, key) = (file.to_owned(), self.key.clone());
+        let packed = spawn_blocking(move || pack(&content, &path, key.as_deref()));
+        let packed = packed.await.expect("compressing does not panic");
         let bytes = packed.len() as u64;
         let put = self.put(file, packed.into(), PutMode::Overwrite).await;
         put.map_err(|error| self.failure("write", file, &error))?;
@@ -348,7 +369,7 @@ impl Repository {
     }
 
     /// Makes the names of these files durable. An interrupted run, whose parts a backup reuses, may not have done so.
-    fn sync_folders<'a>(&self, files: impl Iterator<Item = &'a String>) -> Outcome<()> {
+    pub(super) fn sync_folders<'a>(&self, files: impl Iterator<Item = &'a String>) -> Outcome<()> {
         let Some(directory) = &self.directory else { return Ok(()) };
         let folders = files.flat_map(|file| Path::new(file).ancestors().skip(1));
         for folder in BTreeSet::from_iter(folders) {
@@ -408,8 +429,11 @@ impl Repository {
 
     /// Whether `stored` is an intact file of a repository, but has other contents than this one's `file`.
     pub(super) async fn differs_from(&self, file: &str, stored: &[u8]) -> Outcome<bool> {
-        let Some(content) = unpack(stored) else { return Ok(false) };
-        Ok(self.read(file).await? != content)
+        match unpack(stored.to_vec(), file, self.key()) {
+            Ok(content) => Ok(self.read(file).await? != content),
+            Err(UnpackError::WrongChecksum) => Ok(false),
+            Err(_) => Ok(true),
+        }
     }
 
     /// The size of an intact file, as a listing would show it.
@@ -444,9 +468,17 @@ impl Repository {
             }
         };
         let stored_bytes = packed.len() as u64;
-        let content =
-            spawn_blocking(move || unpack(&packed)).await.expect("decompressing does not panic");
-        Ok(content.map(|content| Unpacked { content: content.into(), stored_bytes }))
+        let (path, key) = (file.to_owned(), self.key.clone());
+        let content = spawn_blocking(move || unpack(packed.into(), &path, key.as_deref()));
+        match content.await.expect("decompressing does not panic") {
+            Ok(content) => Ok(Some(Unpacked { content: content.into(), stored_bytes })),
+            Err(UnpackError::WrongChecksum) => Ok(None),
+            Err(UnpackError::NeedsKey) => Err(self.needs_passphrase()),
+            Err(UnpackError::NotEncrypted) => Err(self.damaged(file, "is not encrypted")),
+            Err(UnpackError::NotAuthentic) => {
+                Err(self.damaged(file, "was changed, or replaced by another file"))
+            }
+        }
     }
 
     /// One attempt to read a file. A listing tells the damage of this file from an outage of the store.
@@ -525,7 +557,7 @@ impl Repository {
         self.has_intact(&format!("manifests/{number}")).await
     }
 
-    async fn has_intact(&self, file: &str) -> Outcome<bool> {
+    pub(super) async fn has_intact(&self, file: &str) -> Outcome<bool> {
         match self.is_intact(file).await {
             Err(error) if self.is_absent(file, &error).await => Ok(false),
             found => found.map_err(|error| self.failure("read", file, &error)),
@@ -553,7 +585,7 @@ impl Repository {
         let get = || async {
             match self.get_whole(file).await {
                 Err(Error::NotFound { .. }) => Ok(false),
-                found => Ok(unpack(&found?).is_some()),
+                found => Ok(has_right_checksum(&found?)),
             }
         };
         self.request(get).await
@@ -892,47 +924,10 @@ pub(super) fn backup_of(file: &str) -> Option<u64> {
         [number, "parts", _, hash] if is_hex(hash, 32) => number.parse().ok(),
         [number, attempt, name] if is_hex(attempt, 16) => {
             let (kind, index) = name.split_once('-')?;
-            let is_ours = matches!(kind, "keys" | "data" | "parts") && index.parse::<u64>().is_ok();
+            let is_ours = matches!(kind, "keys" | "data" | "parts" | "tokens")
+                && index.parse::<u64>().is_ok();
             number.parse().ok().filter(|_| is_ours)
         }
         _ => None,
-    }
-}
-
-fn pack(content: &[u8]) -> Vec<u8> {
-    let mut packed = zstd::bulk::compress(content, 1).expect("the buffer is large enough");
-    let hash = ContentHash::of_piece(&packed);
-    packed.extend(CHECKSUM_HEADER.into_iter().chain(hash.0));
-    packed
-}
-
-/// A file's zstd frame and its hash. `None` if the file does not end with a checksum.
-fn split_checksum(packed: &[u8]) -> Option<(&[u8], &[u8; 16])> {
-    let (rest, hash) = packed.split_last_chunk()?;
-    Some((rest.strip_suffix(&CHECKSUM_HEADER)?, hash))
-}
-
-fn unpack(packed: &[u8]) -> Option<Vec<u8>> {
-    let (frame, _) =
-        split_checksum(packed).filter(|(frame, hash)| ContentHash::of_piece(frame).0 == **hash)?;
-    let bytes = zstd::zstd_safe::get_frame_content_size(frame).ok()??;
-    zstd::bulk::decompress(frame, FILE_BYTES.min(bytes as usize)).ok()
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn every_flipped_bit_and_every_truncation_is_noticed() {
-        let content = b"a value, a value, a value";
-        let packed = pack(content);
-        assert_eq!(unpack(&packed).unwrap(), content);
-        assert_eq!(zstd::decode_all(&packed[..]).unwrap(), content, "other tools can read it");
-        for bit in 0..packed.len() * 8 {
-            let mut flipped = packed.clone();
-            flipped[bit / 8] ^= 1 << (bit % 8);
-            assert_eq!((unpack(&flipped), unpack(&packed[..bit / 8])), (None, None));
-        }
     }
 }

@@ -21,6 +21,7 @@ use crate::copy::backup::chain::{Chain, Manifest, SavedBucket, parts_of};
 use crate::copy::backup::choice::Choice;
 use crate::copy::backup::location::Location;
 use crate::copy::backup::maintain::warn_of_losses;
+use crate::copy::backup::tokens::{RestoredTokens, SavedTokens};
 use crate::copy::followed_nodes::{FollowedNodes, UNCOMPARED_WRITES};
 use crate::copy::planted::Planted;
 use crate::copy::scan::{ABSENT, Batch, KeyRange, lower};
@@ -43,6 +44,7 @@ Examples:
   kv restore backups --bucket shop --existing keep       only the keys that are missing
   kv restore backups --backup 17 --bucket shop --into old
   kv restore backups --backup 2030-01-31                 the last backup of that day, or before it
+  kv restore vault --passphrase-file secret.txt --with-tokens
   kv restore s3://acme/kv --existing replace --delete    exactly the state of the backup
 ";
 
@@ -72,6 +74,9 @@ pub(crate) struct RestoreArguments {
     /// Also delete the keys of these buckets and this prefix that the backup lacks
     #[arg(long, requires = "existing")]
     delete: bool,
+    /// Also restore the access tokens and S3 keys, from the newest backup that has them; needs the operator's certificate
+    #[arg(long, requires = "passphrase_file")]
+    with_tokens: bool,
     #[command(flatten)]
     connection: ConnectionArguments,
 }
@@ -92,6 +97,8 @@ struct Tally {
     /// The keys whose history an interrupted copy has left incomplete, and `keep` could not complete.
     #[serde(skip)]
     with_gap: u64,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    tokens: Option<RestoredTokens>,
     #[serde(skip)]
     failures: Vec<Failure>,
 }
@@ -106,6 +113,7 @@ pub(crate) async fn run(options: &RestoreArguments, output: Output) -> Outcome<E
         connect_with(&options.connection, output, |it| it.deadline(deadline(&options.connection)))
             .await?;
     let restore = Restore { options, chain: &chain, client, prefix, output };
+    let tokens = restore.check_tokens(backup).await?;
     let mut found = Vec::new();
     for saved in &chosen {
         found.push(restore.check_target(saved).await?);
@@ -127,22 +135,7 @@ pub(crate) async fn run(options: &RestoreArguments, output: Output) -> Outcome<E
         nodes.warn_of_unseen_writes(UNCOMPARED_WRITES, output);
     }
     let mut tally = Tally { backup, ..Tally::default() };
-    let mut targets = Vec::new();
-    for (saved, found) in chosen.iter().zip(found) {
-        if saved.is_configuration_left_out && restore.takes_configuration(found.is_none()) {
-            tally.left_out += 1;
-            tally.left_out_configurations += 1;
-            output.warn(&format!(
-                "this backup could not read the S3 configuration of bucket {}. Check its ACL and lifecycle rules.",
-                saved.bucket.name
-            ));
-        }
-        match restore.prepare(saved, found).await {
-            // The target's S3 configuration is corrupt, which concerns only this bucket.
-            Err(failure) if failure.code() == ExitCode::Damaged => tally.failures.push(failure),
-            prepared => targets.push((saved, prepared?)),
-        }
-    }
+    let targets = restore.prepare_all(&chosen, found, &mut tally).await?;
 
     let mut progress =
         KeyProgress::begin(output, &format!("Restoring backup {backup}"), Some(total));
@@ -167,7 +160,17 @@ pub(crate) async fn run(options: &RestoreArguments, output: Output) -> Outcome<E
         tally.failures.extend(nodes.check_no_loss(&target_buckets, output).await.err());
     }
     let is_pruned = tally.failures.last() == Some(&repository.pruned(backup));
-    tally.report(options, is_pruned, progress, output)
+    tally.end_keys(options, is_pruned, progress)?;
+    // The tokens come last, so that no application gets access to a half-restored bucket.
+    if let Some(tokens) = tokens {
+        tally.tokens = Some(tokens.restore(&restore.client, output).await.map_err(lacks_tokens)?);
+    }
+    tally.report(output)
+}
+
+fn lacks_tokens(failure: Failure) -> Failure {
+    let message = "The keys are restored, but not all tokens. Run it again with --existing keep.";
+    Failure::new(ExitCode::Unknown, message).advise(failure.message()).advise_all(failure.advice())
 }
 
 /// An earlier release has saved a bucket as unversioned, with histories, if versioning was enabled during the backup.
@@ -248,6 +251,41 @@ struct Restore<'a> {
 }
 
 impl Restore<'_> {
+    /// Reads the tokens if they are to be restored, and checks the right to do that.
+    async fn check_tokens(&self, backup: u64) -> Outcome<Option<SavedTokens>> {
+        if !self.options.with_tokens {
+            return Ok(None);
+        }
+        SavedTokens::check_rights(&self.client).await?;
+        SavedTokens::newest(&self.chain.repository, backup, self.output).await.map(Some)
+    }
+
+    /// Creates or changes the buckets. `found` has those that the target had before.
+    async fn prepare_all<'a>(
+        &self,
+        chosen: &[&'a SavedBucket],
+        found: Vec<Option<Bucket>>,
+        tally: &mut Tally,
+    ) -> Outcome<Vec<(&'a SavedBucket, (Bucket, Option<Bytes>))>> {
+        let mut targets = Vec::new();
+        for (saved, found) in chosen.iter().zip(found) {
+            if saved.is_configuration_left_out && self.takes_configuration(found.is_none()) {
+                tally.left_out += 1;
+                tally.left_out_configurations += 1;
+                self.output.warn(&format!(
+                "this backup could not read the S3 configuration of bucket {}. Check its ACL and lifecycle rules.",
+                saved.bucket.name
+            ));
+            }
+            match self.prepare(saved, found).await {
+                // The target's S3 configuration is corrupt, which concerns only this bucket.
+                Err(failure) if failure.code() == ExitCode::Damaged => tally.failures.push(failure),
+                prepared => targets.push((*saved, prepared?)),
+            }
+        }
+        Ok(targets)
+    }
+
     fn wanted(&self, saved: &SavedBucket) -> Bucket {
         Bucket {
             name: self.options.into.as_ref().unwrap_or(&saved.bucket.name).clone(),
@@ -748,13 +786,13 @@ impl Tally {
         Ok(())
     }
 
-    fn report(
+    /// Fails if the restore of the keys has stopped or skipped any. Otherwise prints their summary.
+    fn end_keys(
         &self,
         options: &RestoreArguments,
         is_pruned: bool,
         progress: KeyProgress,
-        output: Output,
-    ) -> Outcome<ExitCode> {
+    ) -> Outcome<()> {
         if let Some(last) = self.failures.last() {
             let has_damage = self.failures.iter().any(|it| it.code() == ExitCode::Damaged);
             let next = match options.existing {
@@ -790,6 +828,10 @@ impl Tally {
             }
         }
         progress.end(&summary);
+        Ok(())
+    }
+
+    fn report(&self, output: Output) -> Outcome<ExitCode> {
         if output.is_json() {
             output.report(self)?;
         }

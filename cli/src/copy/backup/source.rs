@@ -8,7 +8,7 @@ use futures_util::future::join_all;
 use kvorum_protocol::message::{GetValue, KeyState};
 use kvorum_protocol::{Key, Part};
 
-use crate::copy::backup::chain::{Chain, Parts, hex, is_part};
+use crate::copy::backup::chain::{Chain, Parts, is_part};
 use crate::copy::backup::repository::Repository;
 use crate::copy::scan::{KeyRange, retry};
 use crate::copy::write::pieces;
@@ -70,7 +70,7 @@ impl Source {
         let stored_by = chain.parts(&bucket).await?.stored_by;
         let leftovers = match reuse {
             Reuse::Never => BTreeMap::new(),
-            _ => repository.list(&Parts::folder(&bucket, number)).await?,
+            _ => repository.list(&Parts::folder(&repository, number, &bucket)).await?,
         };
         let unverified = match reuse {
             Reuse::IfIntact => stored_by.keys().copied().collect(),
@@ -158,7 +158,7 @@ impl Source {
 
     /// The file in which the backup of this number stores a part.
     fn file_of(&self, number: u64, part: &Part) -> String {
-        format!("{}/{}", Parts::folder(&self.range.bucket.plain(), number), hex(part.hash))
+        Parts::file_in(&self.repository, number, &self.range.bucket.plain(), part.hash)
     }
 
     async fn is_intact(&self, file: &str, part: &Part) -> Outcome<bool> {

@@ -839,6 +839,11 @@ class GatewayTokens:
     """Lists the tokens that S3 gateways honour."""
 
 
+@dataclass(frozen=True)
+class ExportTokens:
+    """Lists all tokens with their digests and S3 secrets, for a backup."""
+
+
 class CatalogList(OpenEnum):
     """A list that a node can answer from its own copy of the catalog."""
 
@@ -980,6 +985,7 @@ REQUEST = Choice(
         43: RevokeCertificates,
         44: GatewayTokens,
         45: LocalList,
+        46: ExportTokens,
         50: BeginUpload,
         51: PlacePart,
         52: PutPiece,
@@ -1621,6 +1627,23 @@ class ListedToken:
 
 
 @dataclass(frozen=True)
+class ExportedToken:
+    """An access token with all that another cluster needs to accept it."""
+
+    id: int
+    terms: TokenTerms
+    scope: TokenScope
+    revoked_at_ms: int | None
+
+
+@dataclass(frozen=True)
+class ExportedTokens:
+    """All access tokens, for a backup."""
+
+    tokens: tuple[ExportedToken, ...]
+
+
+@dataclass(frozen=True)
 class RevocationLists:
     """The certificate revocation lists that a node enforces, in DER."""
 
@@ -1869,6 +1892,7 @@ RESPONSE = Choice(
         34: ClusterDone,
         40: Tokens,
         43: RevocationLists,
+        46: ExportedTokens,
         51: Placed,
         52: PieceDone,
         53: Sealed,
@@ -1900,13 +1924,13 @@ Request = (
     DataRequest | InSession | GetTopology | GetStatus | GetDiagnosis | CreateBucket | SetBucket | ShowBucket | ListBuckets
     | AskTasks | AskHints | AskTombstones | Repair | Why | ListConflicts | CreateToken | ListTokens | RevokeToken
     | AskCluster | ChangeCluster | ListAtRisk | RevokeCertificates | SetTasksFloor | BucketVacancy | GatewayTokens
-    | LocalList
+    | LocalList | ExportTokens
 )  # fmt: skip
 Response = (
     DataResponse | Failed | Done | SessionDone | TopologyDone | StatusDone | Diagnosis | TasksDone | RepairDone | HintsDone
     | TombstonesDone | WhyDone | ConflictsDone | Buckets | Tokens | StoredDone | Placed | PieceDone | Sealed | UploadedParts
     | RangeDone | UploadsDone | PartHolders | ClusterDone | AtRiskPage | RevocationLists | KeyVersions | VersionPage
-    | DigestPage | KeyState | BatchStateDone | RecentPage | UnverifiedRange
+    | DigestPage | KeyState | BatchStateDone | RecentPage | UnverifiedRange | ExportedTokens
 )  # fmt: skip
 
 

@@ -2,7 +2,9 @@
 //!
 //! Each waits for a read barrier. Only a node that knows itself to be current says "no such bucket".
 
-use kvorum_protocol::message::{Bucket, Buckets, CatalogList, MergeRule, Nothing, Tokens};
+use kvorum_protocol::message::{
+    Bucket, Buckets, CatalogList, Features, MergeRule, Nothing, Tokens,
+};
 use kvorum_protocol::{Request, RequestError, Response};
 
 use crate::bulk::Bulk;
@@ -39,6 +41,10 @@ impl ClusterView {
             Request::LocalList { list } => self.list(*list),
             Request::BucketList(_) => self.list(CatalogList::Buckets),
             Request::TokenList(_) => self.list(CatalogList::Tokens),
+            Request::TokenExport(_) => match self.knows(Features::TOKEN_EXPORT) {
+                Ok(()) => Response::ExportedTokens(self.tokens.export()),
+                Err(error) => refusal(error),
+            },
             Request::GatewayTokens(_) => self.list(CatalogList::GatewayTokens),
             Request::BucketShow(bucket) => match find_bucket(&self.buckets, &bucket.name) {
                 Some((stored, settings)) => described(stored, settings),

@@ -158,6 +158,7 @@ table! {
     Request::BucketDelete(_) => "bucket delete", Admin, [];
     Request::TokenCreate(_) => "token create", Admin, [];
     Request::TokenList(_) => "token list", Admin, [];
+    Request::TokenExport(_) => "token export", Admin, [];
     Request::TokenRevoke(_) => "token revoke", Admin, [];
     Request::GatewayTokens(_) => "gateway tokens", Admin, [];
     Request::CertificateRevoke(_) => "certificate revoke", Admin, [];
