@@ -6,6 +6,7 @@ pub(crate) mod cert;
 pub(crate) mod create;
 pub(crate) mod init;
 pub(crate) mod invite;
+mod logging;
 pub(crate) mod machine;
 pub(crate) mod node;
 pub(crate) mod rebalance;

@@ -16,6 +16,7 @@
 #![allow(clippy::disallowed_methods)]
 
 mod admission;
+mod audit;
 mod bulk;
 mod clock;
 mod cluster;

@@ -50,3 +50,20 @@ def store(site):
         }
         yield server
         server.shutdown()
+
+
+@pytest.fixture(params=["correct", "planted"])
+def rule(request):
+    """Runs a check as it is, and again with a planted bug, which it must find."""
+
+    def run(site, bug, check):
+        if request.param == "correct":
+            return check()
+        site.environment["KVORUM_PLANTED"] = bug
+        try:
+            with pytest.raises(AssertionError):
+                check()
+        finally:
+            del site.environment["KVORUM_PLANTED"]
+
+    return run

@@ -29,8 +29,8 @@ class Cluster(Site):
             self.callback(process.kill)
         return process
 
-    def connect(self):
-        return self.enter_context(kvorum.connect(*self.ready["endpoints"], deadline=30))
+    def connect(self, **options):
+        return self.enter_context(kvorum.connect(*self.ready["endpoints"], deadline=30, **options))
 
     def export(self, *words):
         """The lines of an export, without its header."""

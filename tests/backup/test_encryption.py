@@ -33,23 +33,6 @@ def shared():
         yield shared
 
 
-@pytest.fixture(params=["correct", "planted"])
-def rule(request):
-    """Runs a check as it is, and again with a planted bug, which it must find."""
-
-    def run(site, bug, check):
-        if request.param == "correct":
-            return check()
-        site.environment["KVORUM_PLANTED"] = bug
-        try:
-            with pytest.raises(AssertionError):
-                check()
-        finally:
-            del site.environment["KVORUM_PLANTED"]
-
-    return run
-
-
 def write_passphrases(site):
     for name in "secret", "other", "third":
         (site.dir / name).write_text(f"the {name} passphrase of a test\n")

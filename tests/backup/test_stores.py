@@ -10,6 +10,7 @@ import subprocess
 import threading
 import time
 import urllib.parse
+from typing import override
 
 import pytest
 from harness import KV
@@ -636,6 +637,7 @@ def test_a_web_identity_token_is_sent_in_a_form(site, store, monkeypatch):
     requests = []
 
     class Sts(Store):
+        @override
         def do_POST(self):
             form = urllib.parse.parse_qs(self.rfile.read(int(self.headers["Content-Length"])).decode())
             requests.append((self.path, form["Action"], form["WebIdentityToken"]))
@@ -667,6 +669,7 @@ def test_a_redirect_from_https_to_http_is_not_followed(site, store):
     store.proxy_answers = [(200, b"<ListBucketResult/>")]
 
     class Redirect(Store):
+        @override
         def do_GET(self):
             self.send_response(301)
             self.send_header("Location", f"http://127.0.0.1:{store.server_port}{self.path}")

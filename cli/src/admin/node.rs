@@ -1,30 +1,24 @@
-//! `kv node`: runs a node from its directory, and sets up its logging. [`join`] creates the directory of an invited node.
+//! `kv node`: runs a node from its directory. [`join`] creates the directory of an invited node.
 
 mod join;
 mod supervisor;
 pub(crate) mod temporary;
 
-use std::fmt::Write;
 use std::future::Future;
-use std::io::{self, BufRead, IsTerminal};
+use std::io::{self, BufRead};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::thread;
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use clap::{Args, Subcommand, ValueEnum};
 use kvorum_node::config::{self, Config, LogConfig};
 use kvorum_node::engine::planted::Planted;
 use kvorum_node::runtime::handicap::{Handicap, plant};
-use kvorum_node::runtime::{JoinError, RunError, recent, run, run_until, told_to_stop};
+use kvorum_node::runtime::{JoinError, RunError, run, run_until, told_to_stop};
 use tokio::sync::oneshot;
-use tracing::field::{Field, Visit};
-use tracing::{Event, Subscriber};
-use tracing_subscriber::filter::LevelFilter;
-use tracing_subscriber::layer::{Context, SubscriberExt};
-use tracing_subscriber::util::SubscriberInitExt;
-use tracing_subscriber::{EnvFilter, Layer, fmt, registry};
 
+use crate::admin::logging;
 use crate::admin::node::join::{JoinArguments, RequestArguments};
 use crate::admin::node::temporary::Occupant;
 use crate::terminal::exit_code::ExitCode;
@@ -137,7 +131,7 @@ pub(crate) fn run_node(options: &StartArguments, output: Output) -> Outcome<Exit
         return supervisor::run(options, nodes, output);
     }
     let config = settings(options, output)?;
-    begin(&config.log)?;
+    logging::begin(&config.log)?;
     options.bug.in_engine()?.into_iter().for_each(plant);
     let ended = if options.until_stdin_closes {
         let home = Home::of(options.occupies.as_deref());
@@ -281,66 +275,6 @@ fn explain(error: &RunError) -> Failure {
     }
 }
 
-/// Sets up logging. Call it once per process.
-///
-/// # Errors
-/// The configured level is neither a log level nor a filter, or logging is already set up.
-pub(crate) fn begin(config: &LogConfig) -> Outcome<()> {
-    let filter = filter(&config.level)?;
-    // Drop log lines that cannot be written: reporting the error on the same broken standard error would panic.
-    let lines = fmt::layer().with_writer(io::stderr).log_internal_errors(false);
-    let lines = match config.format {
-        config::LogFormat::Json => lines.json().flatten_event(true).boxed(),
-        config::LogFormat::Text => lines.with_ansi(has_colour()).boxed(),
-    };
-    // Warnings are kept for `kv diag` even if the level excludes them from the log.
-    let begun = registry()
-        .with(lines.with_filter(filter))
-        .with(RecentWarnings.with_filter(LevelFilter::WARN))
-        .try_init();
-    begun.map_err(|error| Failure::usage(format!("cannot set up logging: {error}")))
-}
-
-/// Remembers warnings and errors for `kv diag`.
-struct RecentWarnings;
-
-impl<S: Subscriber> Layer<S> for RecentWarnings {
-    fn on_event(&self, event: &Event<'_>, _: Context<'_, S>) {
-        let level = *event.metadata().level();
-        let since_1970 =
-            SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
-        let mut line =
-            Line(format!("{} {level} {}:", since_1970.as_secs(), event.metadata().target()));
-        event.record(&mut line);
-        recent::note(&line.0);
-    }
-}
-
-/// An event as one line: the message, then its fields.
-struct Line(String);
-
-impl Visit for Line {
-    fn record_debug(&mut self, field: &Field, value: &dyn std::fmt::Debug) {
-        // Writing to memory does not fail.
-        let _ = match field.name() {
-            "message" => write!(self.0, " {value:?}"),
-            name => write!(self.0, " {name}={value:?}"),
-        };
-    }
-}
-
-/// Builds the log filter. Modules that it does not name still log errors, unless it sets a global level.
-fn filter(level: &str) -> Outcome<EnvFilter> {
-    EnvFilter::try_new(format!("error,{level}")).map_err(|error| {
-        Failure::usage(format!("log level {level:?} is neither a level nor a filter: {error}"))
-    })
-}
-
-fn has_colour() -> bool {
-    let forbidden = std::env::var_os("NO_COLOR").is_some_and(|value| !value.is_empty());
-    io::stderr().is_terminal() && !forbidden
-}
-
 #[cfg(test)]
 mod tests {
     use std::path::PathBuf;
@@ -348,7 +282,7 @@ mod tests {
     use kvorum_node::config::{self, StoreConfig};
     use kvorum_node::runtime::{Listener, RunError};
 
-    use super::{LogFormat, StartArguments, explain, filter, settings};
+    use super::{LogFormat, StartArguments, explain, settings};
     use crate::admin::create::{Creation, create};
     use crate::terminal::exit_code::ExitCode;
     use crate::terminal::output::{ColorChoice, Format, Output};
@@ -395,20 +329,5 @@ mod tests {
         let failure = explain(&RunError::PortTaken { listener: Listener::ClientsTcp, address });
         assert_eq!(failure.code(), ExitCode::Unavailable);
         assert!(failure.message().contains("7401"), "{failure}");
-    }
-
-    #[test]
-    fn a_level_and_a_filter_are_taken_and_nonsense_is_not() {
-        for level in ["info", "off", "warn,kvorum_node=debug"] {
-            assert!(filter(level).is_ok(), "{level}");
-        }
-        assert!(filter("kvorum_node=loud").is_err());
-    }
-
-    #[test]
-    fn errors_are_logged_unless_the_level_is_off() {
-        let told = |level| filter(level).expect("a filter").to_string();
-        assert!(told("qiunn=off").split(',').any(|part| part == "error"));
-        assert_eq!([told("info"), told("off")], ["info", "off"]);
     }
 }

@@ -11,7 +11,7 @@ use kvorum_node::runtime::NonFatalSignals;
 use kvorum_s3::{Options, SPARE_PIECES, Server, StartError};
 use serde_json::{Value, json};
 
-use crate::admin::node;
+use crate::admin::logging;
 use crate::connect::{connect_with, explain};
 use crate::terminal::args::{ConnectionArguments, duration};
 use crate::terminal::exit_code::ExitCode;
@@ -72,7 +72,7 @@ pub(crate) struct S3Arguments {
     /// For tests: the length of a day in lifecycle rules
     #[arg(long, hide = true, default_value = "1d", value_parser = duration)]
     lifecycle_day: Duration,
-    /// Log level; info includes the access log, and warn leaves it out
+    /// Log level; info includes the access log, and warn leaves it out; the audit log is on at every level
     #[arg(long, value_name = "LEVEL", default_value = "info", value_parser = LogConfig::parse_level)]
     log_level: String,
     #[command(flatten)]
@@ -162,7 +162,7 @@ pub(crate) fn run(options: &S3Arguments, output: Output) -> Outcome<ExitCode> {
     }
     // `s3s` logs every refused request as an error, and signatures at lower levels.
     let format = if output.is_json() { LogFormat::Json } else { LogFormat::Text };
-    node::begin(&LogConfig { level: format!("{},s3s=off", options.log_level), format })?;
+    logging::begin(&LogConfig { level: format!("{},s3s=off", options.log_level), format })?;
     crate::terminal::files::raise_open_files();
     wait_on(tokio::runtime::Builder::new_multi_thread(), async {
         let client =

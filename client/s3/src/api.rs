@@ -20,6 +20,7 @@ use hyper::StatusCode;
 use s3s::{S3, S3Error, S3Request, S3Response, S3Result, dto, xml};
 
 use crate::access::{Call, Need};
+use crate::audit::Entry;
 use crate::error::{custom, failed_condition, without_controls};
 use crate::http::{Hooks, Tracked};
 
@@ -34,10 +35,29 @@ fn send_document<T: xml::Serialize + Default>(tracked: &Tracked, output: &T) -> 
     Ok(T::default())
 }
 
-/// Lists the calls with their functions, and then the settings that no bucket has, each with S3's error for that or `None`.
+/// Runs a call, and prepares its error for the response.
+async fn serve<I, O, F: Future<Output = S3Result<O>>>(
+    call: Call,
+    input: I,
+    tracked: &Tracked,
+    function: impl FnOnce(Call, I) -> F,
+) -> S3Result<O> {
+    let (gateway, known) = (Arc::clone(&call.gateway), Arc::clone(&call.known));
+    let error = match function(call, input).await {
+        Ok(output) => return Ok(output),
+        Err(error) => error,
+    };
+    tracked.lock().failed_condition = failed_condition(&error);
+    Err(without_controls(Box::pin(gateway.catalog.correct(&known, error)).await))
+}
+
+/// Lists the calls with their functions: first those for objects and those that only read, then the changes of buckets, which the audit log
+/// records. Last come the settings that no bucket has, each with S3's error for that or `None`.
 macro_rules! calls {
     (
         $($module:ident::$call:ident($input:ident) -> $output:ident $(=> $send:ident)?;)*
+        ---
+        $($changer:ident::$change:ident($wanted:ident) -> $changed:ident;)*
         ---
         $($getter:ident($asked:ident) -> $empty:ident = $code:expr;)*
     ) => {
@@ -45,18 +65,23 @@ macro_rules! calls {
         impl S3 for Hooks {
             $(async fn $call(&self, request: S3Request<dto::$input>) -> S3Result<S3Response<dto::$output>> {
                 let (call, input) = Call::of(&self.0, request)?;
-                let known = Arc::clone(&call.known);
                 let tracked = call.tracked.clone();
-                match $module::$call(call, input).await {
-                    Ok(output) => {
-                        $(let output = $send(&tracked, &output)?;)?
-                        Ok(S3Response::new(output))
-                    }
-                    Err(error) => {
-                        tracked.lock().failed_condition = failed_condition(&error);
-                        Err(without_controls(Box::pin(self.0.catalog.correct(&known, error)).await))
-                    }
+                let output = serve(call, input, &tracked, $module::$call).await?;
+                $(let output = $send(&tracked, &output)?;)?
+                Ok(S3Response::new(output))
+            })*
+
+            $(async fn $change(&self, request: S3Request<dto::$wanted>) -> S3Result<S3Response<dto::$changed>> {
+                let (call, input) = Call::of(&self.0, request)?;
+                let started = call.is_granted(&input.bucket, Need::Admin).then(|| {
+                    Entry::of_call(&call, &input.bucket).with_detail(acl::canned_name(&call)).start()
+                });
+                let tracked = call.tracked.clone();
+                let result = serve(call, input, &tracked, $changer::$change).await;
+                if let Some(started) = started {
+                    started.end(&result);
                 }
+                result.map(S3Response::new)
             })*
 
             $(async fn $getter(&self, request: S3Request<dto::$asked>) -> S3Result<S3Response<dto::$empty>> {
@@ -73,27 +98,19 @@ macro_rules! calls {
 
 calls! {
     acl::get_bucket_acl(GetBucketAclInput) -> GetBucketAclOutput;
-    acl::put_bucket_acl(PutBucketAclInput) -> PutBucketAclOutput;
     acl::get_object_acl(GetObjectAclInput) -> GetObjectAclOutput;
     acl::put_object_acl(PutObjectAclInput) -> PutObjectAclOutput;
-    bucket::create_bucket(CreateBucketInput) -> CreateBucketOutput;
-    bucket::delete_bucket(DeleteBucketInput) -> DeleteBucketOutput;
     bucket::head_bucket(HeadBucketInput) -> HeadBucketOutput;
     bucket::list_buckets(ListBucketsInput) -> ListBucketsOutput => send_document;
     bucket::get_bucket_location(GetBucketLocationInput) -> GetBucketLocationOutput;
     bucket::get_bucket_request_payment(GetBucketRequestPaymentInput) -> GetBucketRequestPaymentOutput;
     bucket::get_bucket_versioning(GetBucketVersioningInput) -> GetBucketVersioningOutput;
-    bucket::put_bucket_versioning(PutBucketVersioningInput) -> PutBucketVersioningOutput;
     copy::copy_object(CopyObjectInput) -> CopyObjectOutput;
     copy::upload_part_copy(UploadPartCopyInput) -> UploadPartCopyOutput;
     cors::get_bucket_cors(GetBucketCorsInput) -> GetBucketCorsOutput => send_document;
-    cors::put_bucket_cors(PutBucketCorsInput) -> PutBucketCorsOutput;
-    cors::delete_bucket_cors(DeleteBucketCorsInput) -> DeleteBucketCorsOutput;
     delete::delete_object(DeleteObjectInput) -> DeleteObjectOutput;
     delete::delete_objects(DeleteObjectsInput) -> DeleteObjectsOutput => send_document;
     lifecycle::get_bucket_lifecycle_configuration(GetBucketLifecycleConfigurationInput) -> GetBucketLifecycleConfigurationOutput => send_document;
-    lifecycle::put_bucket_lifecycle_configuration(PutBucketLifecycleConfigurationInput) -> PutBucketLifecycleConfigurationOutput;
-    lifecycle::delete_bucket_lifecycle(DeleteBucketLifecycleInput) -> DeleteBucketLifecycleOutput;
     list::list_objects(ListObjectsInput) -> ListObjectsOutput => send_document;
     list::list_objects_v2(ListObjectsV2Input) -> ListObjectsV2Output => send_document;
     list::list_object_versions(ListObjectVersionsInput) -> ListObjectVersionsOutput => send_document;
@@ -107,12 +124,21 @@ calls! {
     read::head_object(HeadObjectInput) -> HeadObjectOutput;
     read::get_object_attributes(GetObjectAttributesInput) -> GetObjectAttributesOutput;
     tagging::get_bucket_tagging(GetBucketTaggingInput) -> GetBucketTaggingOutput => send_document;
-    tagging::put_bucket_tagging(PutBucketTaggingInput) -> PutBucketTaggingOutput;
-    tagging::delete_bucket_tagging(DeleteBucketTaggingInput) -> DeleteBucketTaggingOutput;
     tagging::get_object_tagging(GetObjectTaggingInput) -> GetObjectTaggingOutput => send_document;
     tagging::put_object_tagging(PutObjectTaggingInput) -> PutObjectTaggingOutput;
     tagging::delete_object_tagging(DeleteObjectTaggingInput) -> DeleteObjectTaggingOutput;
     write::put_object(PutObjectInput) -> PutObjectOutput;
+    ---
+    acl::put_bucket_acl(PutBucketAclInput) -> PutBucketAclOutput;
+    bucket::create_bucket(CreateBucketInput) -> CreateBucketOutput;
+    bucket::delete_bucket(DeleteBucketInput) -> DeleteBucketOutput;
+    bucket::put_bucket_versioning(PutBucketVersioningInput) -> PutBucketVersioningOutput;
+    cors::put_bucket_cors(PutBucketCorsInput) -> PutBucketCorsOutput;
+    cors::delete_bucket_cors(DeleteBucketCorsInput) -> DeleteBucketCorsOutput;
+    lifecycle::put_bucket_lifecycle_configuration(PutBucketLifecycleConfigurationInput) -> PutBucketLifecycleConfigurationOutput;
+    lifecycle::delete_bucket_lifecycle(DeleteBucketLifecycleInput) -> DeleteBucketLifecycleOutput;
+    tagging::put_bucket_tagging(PutBucketTaggingInput) -> PutBucketTaggingOutput;
+    tagging::delete_bucket_tagging(DeleteBucketTaggingInput) -> DeleteBucketTaggingOutput;
     ---
     get_bucket_policy(GetBucketPolicyInput) -> GetBucketPolicyOutput = Some("NoSuchBucketPolicy");
     get_bucket_policy_status(GetBucketPolicyStatusInput) -> GetBucketPolicyStatusOutput = Some("NoSuchBucketPolicy");

@@ -24,7 +24,7 @@ use std::time::Duration;
 use hyper::body::{Body as _, Incoming};
 use hyper::header::{CONNECTION, HeaderValue};
 use hyper::http::Extensions;
-use hyper::{HeaderMap, Method, Request, Uri, Version};
+use hyper::{HeaderMap, Method, Request, StatusCode, Uri, Version};
 use s3s::access::{S3Access, S3AccessContext};
 use s3s::config::{S3Config, StaticConfigProvider};
 use s3s::dto::GetObjectInput;
@@ -36,15 +36,18 @@ use s3s::{
 use tokio::time::{Instant, timeout};
 
 use crate::api::cors;
+use crate::audit::{Entry, Origin};
 use crate::error::{require, without_controls};
 use crate::memory::{Reservation, Sender};
+use crate::planted::Planted;
 use crate::user_agent::UserAgent;
 use crate::{Gateway, catalog, limits};
 
 /// What the layers learn about a request, and `s3s` would not pass on.
 #[derive(Default)]
 pub(crate) struct Progress {
-    call: Option<String>,
+    pub(crate) origin: Option<Origin>,
+    pub(crate) call: Option<String>,
     /// The key whose signature is valid.
     pub(crate) access_key: Option<String>,
     /// The body's length, if it is known beforehand.
@@ -340,6 +343,7 @@ impl Router {
             user_agent: UserAgent::of(request.headers()),
         };
         tracked.lock().length = length;
+        tracked.lock().origin = Some(Origin { id: arrival.id.clone(), address: peer });
         tracked.set_header("x-amz-request-id", &arrival.id);
         let result = self.route(request.map(Body::from), &arrival.bucket, tracked).await;
 
@@ -355,6 +359,13 @@ impl Router {
             response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
         }
         let Arrival { began, id, peer, method, uri, bucket, .. } = arrival;
+        if response.status() == StatusCode::FORBIDDEN {
+            let path =
+                if Planted::AuditHasQuery.is_armed() { &uri.to_string() } else { uri.path() };
+            let entry =
+                Entry::of_request(&progress, &bucket).with_detail(Some(format!("{method} {path}")));
+            entry.log_refused(error.as_deref());
+        }
         let call = progress.call.as_deref().unwrap_or("None");
         self.gateway.metrics.count(call, response.status(), began.elapsed());
         // The query is left out, because that of a presigned URL is a credential.

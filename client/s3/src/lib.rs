@@ -11,6 +11,7 @@
 mod access;
 pub mod admin;
 mod api;
+mod audit;
 mod catalog;
 mod checksum;
 mod encoded_words;

@@ -1,4 +1,4 @@
-//! Planted bugs of the gateway, which `tests/backup/randomised` must find.
+//! Planted bugs of the gateway, which `tests/backup/randomised` and `tests/backup/test_audit.py` must find.
 //!
 //! With the `planted` feature, the environment variable `KVORUM_PLANTED` arms one by its name. Without it, the compiler removes their code.
 
@@ -12,6 +12,12 @@ pub(crate) enum Planted {
     NumberCutShort,
     /// Bug 378: a plus in a copy's source stays a plus.
     PlusKept,
+    /// Bug 538: the audit log has the query of a refused request, with its signature.
+    AuditHasQuery,
+    /// Bug 539: the audit log names a change only when it has ended.
+    AuditOnlyAfterwards,
+    /// Bug 540: the audit log lacks the objects of `DeleteObjects`.
+    AuditLacksObjects,
 }
 
 impl Planted {
@@ -21,6 +27,9 @@ impl Planted {
             Planted::DeleteNotRewritten => "376-delete-not-rewritten",
             Planted::NumberCutShort => "377-number-cut-short",
             Planted::PlusKept => "378-plus-kept",
+            Planted::AuditHasQuery => "538-audit-has-query",
+            Planted::AuditOnlyAfterwards => "539-audit-only-afterwards",
+            Planted::AuditLacksObjects => "540-audit-lacks-objects",
         }
     }
 

@@ -18,6 +18,7 @@ use tokio::time::{Instant, sleep, sleep_until};
 use crate::api::lifecycle::{due_ms, enabled, expires_ms, filter, selects};
 use crate::api::list::Scan;
 use crate::api::multipart::{self, Upload};
+use crate::audit::Entry;
 use crate::catalog::S3Bucket;
 use crate::error::translate;
 use crate::{Gateway, limits, object};
@@ -147,18 +148,24 @@ impl Sweep<'_> {
                 continue;
             }
             let current = if latest[0].is_marker { 0 } else { latest[0].revision() };
+            let entry = Entry::of_lifecycle_rule(self.bucket.name.as_str()).with_key(name);
+            let started = entry.with_detail(Some(format!("revision {revision}"))).start();
             let result = if revision == current {
                 keys.delete(key.to_bytes()).if_revision(current).send().await
             } else {
                 keys.edit_version(key.to_bytes(), revision, VersionEdit::Remove, Some(current))
                     .await
             };
-            match result {
-                Ok(_) => self.count_expired(),
-                // The key has changed, so the next sweep decides again.
-                Err(error) if error.refusal().is_some_and(RequestError::settles_retry) => break,
-                Err(error) => return Err(translate(error)),
+            let refusal = result.as_ref().err().and_then(|error| error.refusal());
+            let has_changed = refusal.is_some_and(RequestError::settles_retry);
+            let result = result.map_err(translate);
+            started.end(&result);
+            if has_changed {
+                // The next sweep decides again.
+                break;
             }
+            result?;
+            self.count_expired();
         }
         Ok(())
     }

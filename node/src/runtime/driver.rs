@@ -257,8 +257,8 @@ impl Driver {
 
     fn take_client(&mut self, now: Now, event: ClientEvent) {
         match event {
-            ClientEvent::Opened { client, caller, outgoing, account } => {
-                self.clients.opened(client, caller, outgoing, account)
+            ClientEvent::Opened { client, caller, origin, outgoing, account } => {
+                self.clients.opened(client, (caller, origin), outgoing, account)
             }
             ClientEvent::UnknownToken { current } => self.hold_greeting(now, current),
             ClientEvent::Deaf => self.fail(RunError::Deaf(Listener::ClientsQuic)),
@@ -295,7 +295,9 @@ impl Driver {
             let error = RequestError::DeadlineExceeded;
             return self.refuse(now, (client, request_id), &request, error);
         }
-        if let Err(error) = self.check_access(now, caller, &request) {
+        let checked = self.check_access(now, caller, &request);
+        self.clients.audit((client, request_id), &request, self.parts.cluster.access(), &checked);
+        if let Err(error) = checked {
             return self.refuse(now, (client, request_id), &request, error);
         }
         let knows_bucket = match self.resolve_bucket(client, &mut request) {

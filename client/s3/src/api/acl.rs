@@ -6,6 +6,7 @@ use s3s::{S3Result, s3_error};
 
 use super::{read, tagging};
 use crate::access::{Call, Need};
+use crate::audit::Entry;
 use crate::error::require;
 use crate::object::{self, ACL, OWNER};
 
@@ -176,6 +177,18 @@ pub(super) async fn put_object_acl(
         // Otherwise a key that may only write could read any object by making it public.
         call.bucket(&input.bucket, Need::to_read(&input.key, id)).await?;
     }
-    tagging::retag(&call, (&input.bucket, &input.key, id), ACL, tags).await?;
-    Ok(dto::PutObjectAclOutput::default())
+    let need = if id.is_some() { Need::EditVersion(&input.key) } else { Need::Edit(&input.key) };
+    call.bucket(&input.bucket, need).await?;
+    let acl = if tags.is_empty() { "private" } else { "public" };
+    let detail = id.map_or(acl.to_owned(), |id| format!("{acl}, version {id}"));
+    let started =
+        Entry::of_call(&call, &input.bucket).with_key(&input.key).with_detail(Some(detail)).start();
+    let result = tagging::retag(&call, (&input.bucket, &input.key, id), ACL, tags).await;
+    started.end(&result);
+    result.map(|_| dto::PutObjectAclOutput::default())
+}
+
+/// The canned ACL that a request names, for the audit log.
+pub(super) fn canned_name(call: &Call) -> Option<String> {
+    call.header("x-amz-acl").map(str::to_owned)
 }

@@ -1,32 +1,62 @@
 //! Deletes objects and versions. Deleting what does not exist succeeds.
 
+use bytes::Bytes;
 use futures_util::{StreamExt, stream};
 use kvorum_client::OperationError;
 use kvorum_client::bucket::DeleteRequest;
 use kvorum_protocol::message::{ArgumentKind, KeyVersion};
 use kvorum_protocol::{Context, RequestError, VersionEdit, Versioning};
 use s3s::dto::{self, DeletedObject, ObjectIdentifier};
-use s3s::{S3Result, s3_error};
+use s3s::{S3ErrorCode, S3Result, s3_error};
 use tokio::time::{Instant, timeout_at};
 
 use super::read;
 use super::write::Condition;
 use crate::access::{Call, Need};
+use crate::audit::Entry;
 use crate::catalog::S3Bucket;
 use crate::error::{conflict, require, translate};
 use crate::etags::ETags;
+use crate::planted::Planted;
 use crate::{limits, object};
 
+/// Checks the rights and deletes. The audit log gets each removed version, and each object of a batch, which the access log does not name.
 async fn delete(
     call: &Call,
-    bucket: &str,
+    name: &str,
     wanted: &ObjectIdentifier,
     condition: &Condition,
+    is_in_batch: bool,
 ) -> S3Result<DeletedObject> {
     let key = object::key(&wanted.key)?.to_bytes();
     let id = wanted.version_id.as_deref();
+    let entry = || {
+        let detail = id.map(|id| format!("version {id}"));
+        Entry::of_call(call, name).with_key(&wanted.key).with_detail(detail)
+    };
     let need = if id.is_some() { Need::EditVersion(&wanted.key) } else { Need::Write(&wanted.key) };
-    let bucket = call.bucket(bucket, need).await?;
+    let bucket = call.bucket(name, need).await.inspect_err(|error| {
+        // The router logs the refusal of a whole request.
+        if is_in_batch && *error.code() == S3ErrorCode::AccessDenied {
+            entry().log_refused(Some(error.code().as_str()));
+        }
+    })?;
+    let is_audited = id.is_some() || is_in_batch && !Planted::AuditLacksObjects.is_armed();
+    let started = is_audited.then(|| entry().start());
+    let result = delete_from(&bucket, key, wanted, condition).await;
+    if let Some(started) = started {
+        started.end(&result);
+    }
+    result
+}
+
+async fn delete_from(
+    bucket: &S3Bucket,
+    key: Bytes,
+    wanted: &ObjectIdentifier,
+    condition: &Condition,
+) -> S3Result<DeletedObject> {
+    let id = wanted.version_id.as_deref();
     let is_conditional = *condition != Condition::default()
         || wanted.size.is_some()
         || wanted.last_modified_time.is_some();
@@ -42,22 +72,22 @@ async fn delete(
     for _ in 0..limits::CONFLICTS {
         let request = bucket.keys.delete(key.clone());
         let outcome = if !bucket.is_consensus() {
-            let read = read::read_siblings(&bucket, bucket.keys.stat(key.clone())).await?;
+            let read = read::read_siblings(bucket, bucket.keys.stat(key.clone())).await?;
             let context = read.context.unwrap_or(Context::EMPTY);
-            delete_current(&bucket, request.strict().context(context)).await
+            delete_current(bucket, request.strict().context(context)).await
         } else if let Some(id) = id {
-            let found = read::find(&bucket, &wanted.key, Some(id), false).await?;
+            let found = read::find(bucket, &wanted.key, Some(id), false).await?;
             check(wanted, condition, found.as_ref())?;
             let Some(found) = found else { return Ok(deleted(None)) };
             let removal =
                 bucket.keys.edit_version(key.clone(), found.revision(), VersionEdit::Remove, None);
             removal.await.map(|_| found.is_marker.then(|| id.to_owned()))
         } else if is_conditional {
-            let found = read::find(&bucket, &wanted.key, None, false).await?;
+            let found = read::find(bucket, &wanted.key, None, false).await?;
             let revision = check(wanted, condition, found.as_ref())?;
-            delete_current(&bucket, request.if_revision(revision)).await
+            delete_current(bucket, request.if_revision(revision)).await
         } else {
-            delete_current(&bucket, request).await
+            delete_current(bucket, request).await
         };
         let error = match outcome {
             Ok(marker) => return Ok(deleted(marker)),
@@ -114,7 +144,7 @@ pub(super) async fn delete_object(
         size: input.if_match_size,
         version_id: input.version_id,
     };
-    let deleted = delete(&call, &input.bucket, &wanted, &Condition::of(&call)?).await?;
+    let deleted = delete(&call, &input.bucket, &wanted, &Condition::of(&call)?, false).await?;
     Ok(dto::DeleteObjectOutput {
         delete_marker: deleted.delete_marker,
         version_id: deleted.version_id.or(deleted.delete_marker_version_id),
@@ -154,7 +184,7 @@ pub(super) async fn delete_objects(
             None => None,
         };
         let condition = Condition { matching, not_matching: None };
-        let result = before(deadline, delete(call, bucket, &wanted, &condition)).await;
+        let result = before(deadline, delete(call, bucket, &wanted, &condition, true)).await;
         (result, wanted)
     });
     let mut results = deletes.buffered(limits::DELETES_AT_ONCE);
@@ -165,7 +195,7 @@ pub(super) async fn delete_objects(
             Ok(_) if quiet == Some(true) => {}
             Ok(done) => deleted.push(done),
             // That concerns all keys. And the client must retry the call if the bucket has just been created again.
-            Err(error) if *error.code() == s3s::S3ErrorCode::NoSuchBucket => return Err(error),
+            Err(error) if *error.code() == S3ErrorCode::NoSuchBucket => return Err(error),
             Err(error) => errors.push(dto::Error {
                 code: Some(error.code().as_str().into()),
                 key: Some(wanted.key),

@@ -16,6 +16,7 @@ use tracing::Span;
 use crate::access::{AccessTokens, Caller};
 use crate::engine::Now;
 use crate::runtime::admission::{Pace, Ticket};
+use crate::runtime::audit::{Entry, Origin};
 use crate::runtime::listener::{Account, ClientNumber, push_answer};
 use crate::runtime::metrics::Meters;
 use crate::runtime::net::outgoing::Outgoing;
@@ -23,6 +24,7 @@ use crate::runtime::telemetry;
 
 struct Connected {
     caller: Caller,
+    origin: Rc<Origin>,
     outgoing: Rc<Outgoing>,
     account: Rc<Account>,
     /// Its requests in flight, which the listener limits.
@@ -37,11 +39,13 @@ struct ByRequest<T> {
     latest: BTreeMap<u64, T>,
     /// The earlier ones, oldest first. Empty for a client that does not reuse ids.
     earlier: BTreeMap<u64, Vec<T>>,
+    /// Two requests have had the same id at once, so a response may be taken for that of the other.
+    has_reused_id: bool,
 }
 
 impl<T> ByRequest<T> {
     fn new() -> ByRequest<T> {
-        ByRequest { latest: BTreeMap::new(), earlier: BTreeMap::new() }
+        ByRequest { latest: BTreeMap::new(), earlier: BTreeMap::new(), has_reused_id: false }
     }
 
     fn is_empty(&self) -> bool {
@@ -51,6 +55,7 @@ impl<T> ByRequest<T> {
     fn insert(&mut self, request_id: u64, request: T) {
         if let Some(earlier) = self.latest.insert(request_id, request) {
             self.earlier.entry(request_id).or_default().push(earlier);
+            self.has_reused_id = true;
         }
     }
 
@@ -78,6 +83,7 @@ struct ActiveRequest {
     arrival: Arrival,
     /// The response must omit the counter's value.
     hides_value: bool,
+    audit: Option<Box<Entry>>,
 }
 
 pub(crate) struct Arrival {
@@ -122,12 +128,13 @@ impl Clients {
     pub(crate) fn opened(
         &mut self,
         client: ClientNumber,
-        caller: Caller,
+        (caller, origin): (Caller, Origin),
         outgoing: Rc<Outgoing>,
         account: Rc<Account>,
     ) {
-        let active = ByRequest::new();
-        let connected = Connected { caller, outgoing, account, active, has_asked_topology: false };
+        let (origin, active) = (Rc::new(origin), ByRequest::new());
+        let connected =
+            Connected { caller, origin, outgoing, account, active, has_asked_topology: false };
         self.connected.insert(client, connected);
     }
 
@@ -151,6 +158,9 @@ impl Clients {
         let active = self.connected.remove(&client).map(|connected| connected.active);
         let mut left = ByRequest::new();
         for (id, request) in active.into_iter().flat_map(ByRequest::into_requests) {
+            if let Some(entry) = request.audit {
+                entry.end_unknown("the client has disconnected");
+            }
             if request.arrival.ticket.is_some() {
                 left.insert(id, request.arrival);
             }
@@ -176,7 +186,9 @@ impl Clients {
             connected.has_asked_topology |= matches!(request, Request::Topology(_))
                 && !connected.account.knows(Features::CATALOG);
             let operation = request.kind();
-            connected.active.insert(id, ActiveRequest { operation, arrival, hides_value });
+            connected
+                .active
+                .insert(id, ActiveRequest { operation, arrival, hides_value, audit: None });
         }
         if !tracing::enabled!(tracing::Level::DEBUG) {
             return;
@@ -184,6 +196,33 @@ impl Clients {
         let span = telemetry::request_span(client, id, request, partitions);
         span.in_scope(|| tracing::debug!("request"));
         self.spans.insert((client, id), span);
+    }
+
+    /// Tells the audit log of a registered request, and of the check of its rights.
+    pub(crate) fn audit(
+        &mut self,
+        (client, id): (ClientNumber, u64),
+        request: &Request,
+        access: &AccessTokens,
+        checked: &Result<(), RequestError>,
+    ) {
+        let Some(Connected { caller, origin, active, .. }) = self.connected.get_mut(&client) else {
+            return;
+        };
+        match checked {
+            Ok(()) => {
+                if let Some(entry) = Entry::start(origin, *caller, access, request) {
+                    active.latest.get_mut(&id).expect("it is registered").audit = Some(entry);
+                }
+            }
+            Err(
+                error @ (RequestError::Unauthenticated { .. } | RequestError::Forbidden { .. }),
+            ) => {
+                Entry::log_refused(origin, *caller, access, request, error);
+            }
+            // This node cannot check the token now.
+            Err(_) => {}
+        }
     }
 
     /// Sends a reply, if the client is still connected, and closes the span. An older client gets an error instead of each large value.
@@ -216,9 +255,16 @@ impl Clients {
         }
         if let Some(connected) = self.connected.get_mut(&client) {
             let mut censored = None;
-            if let Some(ActiveRequest { operation, arrival, hides_value }) =
+            if let Some(ActiveRequest { operation, arrival, hides_value, audit }) =
                 connected.active.remove(request_id)
             {
+                match audit {
+                    Some(entry) if connected.active.has_reused_id => {
+                        entry.end_unknown("the client reuses request ids")
+                    }
+                    Some(entry) => entry.end(response),
+                    None => {}
+                }
                 censored = hides_value.then(|| without_counter_value(response));
                 let took_ns = arrival.answered(now, response);
                 self.meters.requests.answered(operation, took_ns, response);
@@ -339,9 +385,10 @@ mod tests {
     use kvorum_ring::PartitionCount;
 
     use super::{Arrival, Clients, without_large_values};
-    use crate::access::{AccessTokens, Caller};
+    use crate::access::{AccessTokens, Caller, Shown};
     use crate::engine::Now;
     use crate::runtime::admission::Admission;
+    use crate::runtime::audit::Origin;
     use crate::runtime::listener::{Account, ClientNumber};
     use crate::runtime::net::outgoing::Outgoing;
     use crate::runtime::net::quota::Quota;
@@ -359,7 +406,8 @@ mod tests {
         let features = Features::LARGE_VALUES;
         let account = Account::new((source, features), Quota::new(1), Quota::new(1));
         let account = Rc::new(account);
-        clients.opened(CLIENT, Caller::Operator, Rc::new(Outgoing::new(1_000)), account);
+        let origin = Origin::new((Ipv4Addr::LOCALHOST, 1).into(), Shown::Development, &[]);
+        clients.opened(CLIENT, (Caller::Operator, origin), Rc::new(Outgoing::new(1_000)), account);
     }
 
     #[test]

@@ -32,10 +32,11 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::task::{spawn_local, yield_now};
 use tokio::time::{Instant, timeout, timeout_at};
 
-use crate::access::{Caller, Shown};
+use crate::access::Caller;
 use crate::limits::RETRY_AFTER_MS;
 use crate::runtime::admission::{Refused, Ticket};
 use crate::runtime::admission::{Tenant, weight};
+use crate::runtime::audit::Origin;
 use crate::runtime::clock::Clock;
 use crate::runtime::limits;
 use crate::runtime::listener::shared::{ClientEvent, ClientNumber, ClientPort};
@@ -79,7 +80,7 @@ pub(crate) enum ConversationError {
 /// Serves one client until it disconnects. The handshake slot is released after the greeting.
 pub(crate) async fn serve<R, W>(
     port: Rc<ClientPort>,
-    (source, shown): (Source, Shown),
+    origin: Origin,
     mut slot: HandshakeSlot,
     reader: R,
     mut writer: W,
@@ -89,7 +90,8 @@ where
     W: AsyncWrite + Unpin + 'static,
 {
     let mut intake = Intake::new(reader, port.clock);
-    let greeting = greet(&port, (source, shown), &mut intake, &mut writer);
+    let source = Source::of(origin.address.ip());
+    let greeting = greet(&port, &origin, &mut intake, &mut writer);
     let (_place, caller, features) = slot.until(greeting).await??;
     drop(slot);
     let client = port.next_number();
@@ -101,6 +103,7 @@ where
     let opened = ClientEvent::Opened {
         client,
         caller,
+        origin,
         outgoing: outgoing.clone(),
         account: account.clone(),
     };
@@ -125,7 +128,7 @@ where
 /// Exchanges greetings. Returns the client's connection permit, identity and features.
 async fn greet<R, W>(
     port: &ClientPort,
-    (source, shown): (Source, Shown),
+    origin: &Origin,
     intake: &mut Intake<R>,
     writer: &mut W,
 ) -> Result<(Taken, Caller, Features), ConversationError>
@@ -136,8 +139,8 @@ where
     let Arrived::Frame { frame, .. } = intake.next().await? else {
         return Err(ConversationError::Greeting);
     };
-    let welcomed = welcome(port, shown, frame).await;
-    let (answer, outcome) = match (welcomed, port.place(source)) {
+    let welcomed = welcome(port, origin, frame).await;
+    let (answer, outcome) = match (welcomed, port.place(Source::of(origin.address.ip()))) {
         (Ok((caller, welcome)), Some(place)) => {
             let features = welcome.features;
             (Greeting::Welcome(welcome), Ok((place, caller, features)))
@@ -170,7 +173,7 @@ where
 /// Negotiates the version and authenticates the client.
 async fn welcome(
     port: &ClientPort,
-    shown: Shown,
+    origin: &Origin,
     frame: Bytes,
 ) -> Result<(Caller, Welcome), RequestError> {
     let Ok((_, Greeting::Hello(hello))) = read_message::<Greeting>(frame) else {
@@ -179,20 +182,18 @@ async fn welcome(
     let (protocol, features) = negotiate(&hello, VERSIONS, Features::KNOWN).map_err(|_| {
         RequestError::UnsupportedVersion { min: *VERSIONS.start(), max: *VERSIONS.end() }
     })?;
-    let caller = port.caller(shown, &hello.auth).await?;
+    let caller = port.caller(origin.shown, &hello.auth).await.inspect_err(|error| {
+        if matches!(error, RequestError::Unauthenticated { .. }) {
+            origin.log_refused(hello.auth.token().ok().map(|token| token.id()), error);
+        }
+    })?;
     let cluster_name = port.cluster.clone();
     let members = port.members.borrow().keys().copied().collect();
     Ok((caller, Welcome { protocol, features, node: port.me, cluster_name, members }))
 }
 
-/// Logs why a connection ended. Only authentication failures are logged above level `debug`.
 pub(super) fn log_end(address: SocketAddr, error: &ConversationError) {
-    match error {
-        ConversationError::NotLetIn(reason) => {
-            tracing::info!(%address, %reason, "refused a client")
-        }
-        error => tracing::debug!(%address, %error, "a client's connection ended"),
-    }
+    tracing::debug!(%address, %error, "a client's connection ended");
 }
 
 /// A conversation after its greeting.

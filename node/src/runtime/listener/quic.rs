@@ -11,11 +11,11 @@ use tokio::io::AsyncWrite;
 use tokio::task::spawn_local;
 
 use crate::access::Shown;
+use crate::runtime::audit::{Origin, log_refused_certificate};
 use crate::runtime::listener::conversation;
 use crate::runtime::listener::shared::Revocable;
 use crate::runtime::listener::shared::{ClientEvent, ClientPort};
 use crate::runtime::net::handshakes::HandshakeSlot;
-use crate::runtime::net::quota::Source;
 use crate::runtime::net::transport;
 use crate::runtime::peers::verified_chain;
 use crate::runtime::tls::Current;
@@ -45,14 +45,14 @@ async fn serve(
         Ok(Err(error))
             if port.rejections.in_quic(PortKind::Clients, Who::Unknown(address), &error) =>
         {
-            return;
+            return log_refused_certificate(address, &error);
         }
         Ok(Err(error)) => return tracing::info!(%address, %error, "a client's handshake failed"),
         Err(error) => return tracing::debug!(%address, %error, "a client's handshake expired"),
     };
     match port.shown(&verified_chain(&connection)) {
         Ok(shown) => converse(&connection, (address, shown), slot, &current, port).await,
-        Err(error) => tracing::warn!(%address, %error, "refused a client's certificate"),
+        Err(error) => log_refused_certificate(address, &error),
     }
     connection.close(REFUSED, b"");
 }
@@ -67,9 +67,11 @@ async fn converse(
     let Ok(Ok((writer, reader))) = slot.until(connection.accept_bi()).await else {
         return;
     };
-    let (source, writer) = (Source::of(address.ip()), Answers { stream: writer, taken: None });
-    let reader = Revocable::new(reader, current, &verified_chain(connection));
-    let ended = conversation::serve(port, (source, shown), slot, reader, writer).await;
+    let writer = Answers { stream: writer, taken: None };
+    let chain = verified_chain(connection);
+    let reader = Revocable::new(reader, current, &chain);
+    let origin = Origin::new(address, shown, &chain);
+    let ended = conversation::serve(port, origin, slot, reader, writer).await;
     if let Err(error) = ended {
         conversation::log_end(address, &error);
     }

@@ -22,6 +22,7 @@ use crate::access::{AccessTokens, Caller, Shown, check_at_uncertain_time};
 use crate::identity::{NameError, PeerName};
 use crate::runtime::admission::{Admission, Ticket};
 use crate::runtime::admission::{Tenant, TenantId};
+use crate::runtime::audit::Origin;
 use crate::runtime::clock::{Clock, ClockOff, Offsets};
 use crate::runtime::limits;
 use crate::runtime::listener::conversation::Account;
@@ -38,15 +39,12 @@ use crate::runtime::tls::{Current, until_revoked};
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(crate) struct ClientNumber(pub(crate) u64);
 
-#[expect(
-    clippy::large_enum_variant,
-    reason = "nearly all are requests, and a box for each would cost more"
-)]
 pub(crate) enum ClientEvent {
     /// A client has completed its greeting.
     Opened {
         client: ClientNumber,
         caller: Caller,
+        origin: Origin,
         outgoing: Rc<Outgoing>,
         account: Rc<Account>,
     },

@@ -15,12 +15,12 @@ use tokio_rustls::TlsAcceptor;
 use tokio_rustls::server::TlsStream;
 
 use crate::access::Shown;
+use crate::runtime::audit::{Origin, log_refused_certificate};
 use crate::runtime::limits;
 use crate::runtime::listener::conversation;
 use crate::runtime::listener::shared::ClientPort;
 use crate::runtime::listener::shared::Revocable;
 use crate::runtime::net::handshakes::HandshakeSlot;
-use crate::runtime::net::quota::Source;
 use crate::runtime::net::transport;
 use crate::runtime::tls::Current;
 use crate::runtime::tls::rejections::{PortKind, Who};
@@ -65,7 +65,6 @@ async fn serve(
     if prepare(&stream).is_err() {
         return;
     }
-    let source = Source::of(address.ip());
     let ended = match security {
         TcpSecurity::Tls(current) => {
             let config = current.borrow().clients_tcp.clone();
@@ -76,12 +75,13 @@ async fn serve(
             let chain = stream.get_ref().1.peer_certificates().unwrap_or_default().to_vec();
             let (reader, writer) = tokio::io::split(stream);
             let reader = Revocable::new(reader, &current, &chain);
-            conversation::serve(port.clone(), (source, shown), slot, reader, writer).await
+            let origin = Origin::new(address, shown, &chain);
+            conversation::serve(port.clone(), origin, slot, reader, writer).await
         }
         TcpSecurity::Plaintext if address.ip().is_loopback() => {
             let (reader, writer) = stream.into_split();
-            let client = (source, Shown::Development);
-            conversation::serve(port.clone(), client, slot, reader, writer).await
+            let origin = Origin::new(address, Shown::Development, &[]);
+            conversation::serve(port.clone(), origin, slot, reader, writer).await
         }
         TcpSecurity::Plaintext => {
             return tracing::warn!(%address, "plaintext from another machine: closing");
@@ -113,15 +113,19 @@ async fn handshake(
     let stream = match TlsAcceptor::from(config).accept_with(stream, raise_limit).await {
         Ok(stream) => stream,
         Err(error) => {
-            if !port.rejections.in_io(PortKind::Clients, Who::Unknown(address), &error) {
+            if port.rejections.in_io(PortKind::Clients, Who::Unknown(address), &error) {
+                log_refused_certificate(address, &error);
+            } else {
                 tracing::info!(%address, %error, "a client's handshake failed");
             }
             return None;
         }
     };
-    let refused = |error| tracing::warn!(%address, %error, "refused a client's certificate");
     let shown = port.shown(stream.get_ref().1.peer_certificates().unwrap_or_default());
-    shown.map(|shown| (stream, shown)).map_err(refused).ok()
+    shown
+        .map(|shown| (stream, shown))
+        .map_err(|error| log_refused_certificate(address, &error))
+        .ok()
 }
 
 #[cfg(test)]

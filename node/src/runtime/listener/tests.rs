@@ -26,6 +26,7 @@ use tokio::time::{Instant, interval};
 use crate::access::Shown;
 use crate::limits::RETRY_AFTER_MS;
 use crate::runtime::admission::Admission;
+use crate::runtime::audit::Origin;
 use crate::runtime::clock::Clock;
 use crate::runtime::limits;
 use crate::runtime::listener::conversation::Account;
@@ -107,7 +108,7 @@ fn conversation(
     let (reader, writer) = split(pipe);
     let address = Ipv4Addr::LOCALHOST.into();
     let slot = port.handshakes.enter(address);
-    spawn_local(serve(port, (Source::of(address), shown), slot, reader, writer))
+    spawn_local(serve(port, Origin::new((address, 1).into(), shown, &[]), slot, reader, writer))
 }
 
 /// Where the driver puts its answers.

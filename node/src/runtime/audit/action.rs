@@ -1,0 +1,186 @@
+//! Which requests the audit log records, and how it describes them.
+//!
+//! The match is exhaustive, so a new request does not compile without that decision.
+
+use kvorum_protocol::access::S3Role;
+use kvorum_protocol::message::{
+    BucketSet, ChangeStep, EditVersion, HintsAsk, TasksAsk, TokenCreate,
+};
+use kvorum_protocol::{ACL_TAG, BucketName, Key, Request, VersionEdit};
+use kvorum_ring::NodeId;
+
+use crate::epoch::decode_layout;
+
+/// The keys under which S3 gateways keep the ACLs and lifecycle rules of buckets, in their own bucket.
+const S3_CONFIGURATIONS: &[u8] = b"bucket/";
+
+pub(super) struct Action {
+    pub(super) name: &'static str,
+    pub(super) bucket: Option<String>,
+    pub(super) key: Option<String>,
+    pub(super) detail: Option<String>,
+}
+
+impl Action {
+    /// The request's name, with its bucket and key if it has them.
+    pub(super) fn of(request: &Request) -> Action {
+        let bucket = match request.bare() {
+            Request::BucketCreate(set) | Request::BucketSet(set) => Some(&set.bucket.name),
+            Request::BucketDelete(it) | Request::BucketShow(it) => Some(&it.name),
+            other => other.bucket(),
+        };
+        Action {
+            name: request.name(),
+            bucket: bucket.map(|bucket| bucket.plain().to_string()),
+            key: request.key().map(|(_, key)| key.to_string()),
+            detail: None,
+        }
+    }
+
+    fn detailed(request: &Request, detail: String) -> Action {
+        Action { detail: Some(detail), ..Action::of(request) }
+    }
+}
+
+/// How the log describes a request. `None` if it is logged only when it is refused.
+pub(super) fn audited(request: &Request) -> Option<Action> {
+    let detail = match request {
+        Request::BucketCreate(set) | Request::BucketSet(set) => bucket_settings(set),
+        Request::TokenCreate(create) => new_token(create),
+        Request::TokenRevoke(revoke) => format!("token {}", revoke.id),
+        Request::Change(change) => layout_change(&change.step),
+        Request::TasksFloor { bytes_per_s } => format!("floor of {bytes_per_s} bytes per second"),
+        Request::Hints(HintsAsk { paused }) => pause_or_resume((*paused)?).to_owned(),
+        Request::Tasks(TasksAsk { kinds, paused }) => {
+            let verb = pause_or_resume((*paused)?);
+            let kinds = Vec::from_iter(kinds.iter().map(|kind| kind.name()));
+            format!("{verb} {}", if kinds.is_empty() { "all".to_owned() } else { kinds.join(",") })
+        }
+        // An empty list only asks for the enforced ones.
+        Request::CertificateRevoke(revoke) => {
+            return (!revoke.list.is_empty()).then(|| Action::of(request));
+        }
+        Request::BucketDelete(_) | Request::TokenExport(_) => return Some(Action::of(request)),
+        Request::EditVersion(edit) => return version_edit(request, edit),
+        Request::BatchPut(batch) => {
+            let keys = batch.items.iter().map(|item| &item.key);
+            let changed = keys.filter(|key| is_s3_configuration(&batch.bucket, key));
+            let changed = Vec::from_iter(changed.map(Key::to_string));
+            return (!changed.is_empty()).then(|| Action::detailed(request, changed.join(" ")));
+        }
+        Request::Put(_) | Request::Delete(_) | Request::Update(_) | Request::FinishUpload(_) => {
+            let (bucket, key) = request.key()?;
+            return is_s3_configuration(bucket, key).then(|| Action::of(request));
+        }
+        Request::InSession { request, .. } => return audited(request),
+        // These read.
+        Request::Get(_)
+        | Request::GetStored(_)
+        | Request::GetState(_)
+        | Request::GetVersions(_)
+        | Request::GetRange(_) => return None,
+        Request::BatchGet(_)
+        | Request::BatchGetState(_)
+        | Request::RecentKeys(_)
+        | Request::Conflicts(_) => return None,
+        Request::List(_)
+        | Request::ListDigests(_)
+        | Request::ListVersions(_)
+        | Request::Uploads(_) => return None,
+        Request::Topology(_) | Request::Status(_) | Request::Diag(_) | Request::Cluster(_) => {
+            return None;
+        }
+        Request::Why(_) | Request::AtRisk(_) | Request::Tombstones(_) | Request::LocatePart(_) => {
+            return None;
+        }
+        Request::BucketShow(_) | Request::BucketList(_) | Request::BucketVacancy { .. } => {
+            return None;
+        }
+        Request::TokenList(_) | Request::GatewayTokens(_) | Request::LocalList { .. } => {
+            return None;
+        }
+        // These change only open uploads, or copy what a replica already has.
+        Request::BeginUpload(_) | Request::AbortUpload(_) | Request::UploadedParts(_) => {
+            return None;
+        }
+        Request::PlacePart(_)
+        | Request::PutPiece(_)
+        | Request::PutFragment(_)
+        | Request::SealPart(_) => return None,
+        Request::TakeParts(_) | Request::DiscardParts(_) | Request::Repair(_) => return None,
+    };
+    Some(Action::detailed(request, detail))
+}
+
+fn is_s3_configuration(bucket: &BucketName, key: &Key) -> bool {
+    key.as_bytes().starts_with(S3_CONFIGURATIONS) && bucket.is_s3_state()
+}
+
+fn pause_or_resume(paused: bool) -> &'static str {
+    if paused { "pause" } else { "resume" }
+}
+
+fn version_edit(request: &Request, edit: &EditVersion) -> Option<Action> {
+    let action = Action::detailed(request, format!("revision {}", edit.revision));
+    match &edit.edit {
+        VersionEdit::Remove => Some(Action { name: "remove version", ..action }),
+        VersionEdit::Retag { tags, .. } if tags.iter().any(|tag| tag.name == ACL_TAG) => {
+            Some(Action { name: "set acl", ..action })
+        }
+        VersionEdit::Retag { .. } => None,
+    }
+}
+
+fn bucket_settings(set: &BucketSet) -> String {
+    let settings = &set.bucket.settings;
+    let mut text = format!("rule {}", settings.rule.name());
+    let numbers = [
+        ("r", settings.r.map(u64::from)),
+        ("w", settings.w.map(u64::from)),
+        ("ttl_ms", settings.ttl_ms),
+    ];
+    for (name, number) in numbers {
+        if let Some(number) = number {
+            text += &format!(", {name} {number}");
+        }
+    }
+    if let Some(state) = settings.state {
+        text += &format!(", versioning {:?}", state.versioning).to_lowercase();
+    }
+    text
+}
+
+fn new_token(TokenCreate { id, terms, scope }: &TokenCreate) -> String {
+    let kind = match scope.s3 {
+        None => "token",
+        Some(S3Role::Anonymous) => "anonymous token",
+        Some(_) => "S3 key",
+    };
+    let grants = terms.grants.iter().map(ToString::to_string);
+    let grants = Vec::from_iter(grants.chain(scope.prefixes.iter().map(ToString::to_string)));
+    format!("{kind} {id} ({}): {}", terms.name, grants.join(" "))
+}
+
+fn layout_change(step: &ChangeStep) -> String {
+    let listed = |nodes: &mut dyn Iterator<Item = NodeId>| {
+        Vec::from_iter(nodes.map(|node| node.to_string())).join(" ")
+    };
+    match step {
+        ChangeStep::Move { layout } => match decode_layout(layout) {
+            Ok(layout) => {
+                format!("move to {}", listed(&mut layout.members().iter().map(|member| member.id)))
+            }
+            Err(_) => "move to a malformed layout".to_owned(),
+        },
+        ChangeStep::Cancel => "cancel".to_owned(),
+        ChangeStep::Lose { nodes, anew: false } => {
+            format!("declare lost {}", listed(&mut nodes.iter().copied()))
+        }
+        ChangeStep::Lose { nodes, anew: true } => {
+            format!("force recovery without {}", listed(&mut nodes.iter().copied()))
+        }
+        ChangeStep::AddClass { n } => format!("add replication factor {n}"),
+        ChangeStep::AllowConsensus => "allow consensus buckets".to_owned(),
+        ChangeStep::StartCatalog => "start the catalog".to_owned(),
+    }
+}
