@@ -106,7 +106,8 @@ def test_no_two_files_share_a_key_stream(shared, rule, tmp_path):
 
 def test_every_changed_or_swapped_file_is_detected(shared, rule, tmp_path):
     def check():
-        shared.kv("backup", "create", tmp_path, *SECRET, "--with-tokens")
+        for _ in range(2):
+            shared.kv("backup", "create", tmp_path, *SECRET, "--with-tokens")
         files = encrypted_files(tmp_path)
         for (path, data), (_, other) in itertools.pairwise([*files.items(), next(iter(files.items()))]):
             frames = data[:-CHECKSUM_BYTES]
@@ -175,6 +176,22 @@ def test_a_missing_or_wrong_passphrase_and_damage_have_different_errors_and_chan
     key.unlink()
     all_fail(SECRET, 7, "its key files are missing")
     all_fail([], 2, "is encrypted")
+    (tmp_path / "manifests/1").unlink()
+    all_fail(SECRET, 7, "neither a key file nor an intact manifest")
+
+
+def test_the_key_of_another_repository_is_neither_used_nor_removed(shared, tmp_path):
+    vault = tmp_path / "vault"
+    for repository in vault, tmp_path / "foreign":
+        shared.kv("backup", "create", repository, *SECRET)
+    foreign = shutil.copy(tmp_path / "foreign/keys/first", vault / "keys/0000000000000000")
+    shared.kv("backup", "passphrase", "add", vault, *SECRET, "--new-passphrase-file", "other")
+    shared.kv("backup", "passphrase", "remove", vault, "--passphrase-file", "other", "--old-passphrase-file", "secret")
+    before = files_of(vault)
+    assert "is another repository's" in failure(shared, "backup", "create", vault, *SECRET, exits=7)
+    assert files_of(vault) == before
+    foreign.unlink()
+    assert shared.doc("backup", "verify", vault, "--passphrase-file", "other")["intact"] == [1]
 
 
 def test_an_interrupted_first_backup_keeps_its_kind(shared, tmp_path):
@@ -316,6 +333,30 @@ def test_a_restored_cluster_serves_its_applications_but_no_revoked_token(cluster
         assert [name for name in names if accepts(name)] == ["kept"]
 
     rule(target, "537-revocations-ignored", check)
+
+
+def test_only_a_deliberate_choice_takes_older_tokens_and_a_known_revocation_stays(cluster, tmp_path):
+    source, target = write_passphrases(cluster(1)), write_passphrases(cluster(1))
+    (target.dir / "token").write_bytes(source.kv("auth", "create", "leaked", "--bucket", EVERYTHING))
+    source.kv("backup", "create", tmp_path, *SECRET, "--with-tokens")
+    source.kv("auth", "revoke", "leaked")
+    source.kv("backup", "create", tmp_path, *SECRET, "--with-tokens")
+    restore = "restore", tmp_path, *SECRET, "--with-tokens", "--backup", 1
+    target.kv(*restore)
+    next(tmp_path.glob("2/*/tokens-*")).unlink()
+    assert "--tokens-from" in failure(target, *restore, exits=7)
+    assert target.doc(*restore, "--tokens-from", 1)["tokens"]["backup"] == 1
+    assert "was revoked" in failure(target, "bucket", "ls", "--token-file", "token", exits=5)
+
+
+def test_a_prune_warns_when_it_removes_the_last_tokens(shared, tmp_path):
+    for options in ["--with-tokens"], ["--with-tokens"], []:
+        shared.kv("backup", "create", tmp_path, *SECRET, "--full", *options)
+    rows = shared.kv("backup", "ls", tmp_path, *SECRET).splitlines()
+    assert [row.split()[-1] for row in rows] == [b"tokens", b"yes", b"yes", b"no"]
+    prune = "backup", "prune", tmp_path, *SECRET, "--keep-full"
+    assert "has the tokens" not in failure(shared, *prune, 2, exits=0)
+    assert "backup 2 is the last that has the tokens" in failure(shared, *prune, 1, exits=0)
 
 
 def test_a_restore_of_tokens_that_cannot_work_writes_nothing(shared, cluster, tmp_path):

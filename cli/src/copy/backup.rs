@@ -23,6 +23,7 @@ mod loss_check;
 mod maintain;
 mod packing;
 mod passphrase;
+mod passphrase_file;
 mod proxy_pages;
 mod prune;
 mod repository;

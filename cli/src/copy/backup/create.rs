@@ -19,9 +19,10 @@ use crate::connect::find_and_connect;
 use crate::copy::backup::chain::{
     Chain, Chunk, Counts, Cursor, FORMAT, File, Manifest, SavedBucket, Scope, hex, parts_of,
 };
-use crate::copy::backup::key_files::{self, Passphrase};
+use crate::copy::backup::key_files;
 use crate::copy::backup::location::Location;
 use crate::copy::backup::loss_check::{LossCheck, Survivors};
+use crate::copy::backup::passphrase_file::Passphrase;
 use crate::copy::backup::repository::Repository;
 use crate::copy::backup::source::{Read, Reuse, Source, Stored};
 use crate::copy::backup::tokens;

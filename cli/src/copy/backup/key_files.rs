@@ -4,7 +4,6 @@
 //! before any other file of the repository.
 
 use std::collections::BTreeMap;
-use std::path::Path;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -13,54 +12,24 @@ use serde_json::Value;
 use tokio::task::spawn_blocking;
 
 use crate::copy::backup::encryption::{KEY_FILE_FORMAT, KeyFile, MasterKey};
+use crate::copy::backup::passphrase_file::Passphrase;
 use crate::copy::backup::repository::{Repository, backup_of};
 use crate::copy::planted::Planted;
 use crate::terminal::exit_code::ExitCode;
 use crate::terminal::failure::{Failure, Outcome};
-use crate::terminal::files::read_text;
 use crate::terminal::output::Output;
 
 const FIRST_FILE: &str = "keys/first";
 
-/// A shorter passphrase causes a warning.
-const ADVISED_CHARACTERS: usize = 16;
-
 const COPY_ADVICE: &str = "Copy the folder keys from a copy of the repository. Without a key file, no backup can be read.";
-
-/// A passphrase. It has no `Debug`, so that it is never printed.
-#[derive(Clone, PartialEq, Eq)]
-pub(super) struct Passphrase(Arc<str>);
-
-impl Passphrase {
-    /// Reads a file of one line. How an editor has saved it does not matter: its encoding, its line end, or blanks around it.
-    pub(super) fn read(path: &Path) -> Outcome<Passphrase> {
-        let advice = "It must hold the passphrase as one line of text. For a random one: head -c 24 /dev/urandom | base64";
-        let text = read_text(path)?;
-        let fault = match text.trim() {
-            "" => "is empty",
-            line if line.contains(['\n', '\r']) => "has several lines",
-            // UTF-16 without a byte order mark is valid UTF-8 with NULs.
-            line if line.contains('\0') => "is not text",
-            line => return Ok(Passphrase(line.into())),
-        };
-        Err(Failure::usage(format!("the passphrase file {} {fault}", path.display()))
-            .advise(advice))
-    }
-
-    pub(super) fn warn_if_short(&self, output: Output) {
-        if self.0.chars().count() < ADVISED_CHARACTERS {
-            output.warn(&format!(
-                "the passphrase has fewer than {ADVISED_CHARACTERS} characters. Anyone with a copy of the repository can try to guess it."
-            ));
-        }
-    }
-}
 
 /// The key files of a repository, by name.
 #[derive(Default)]
 pub(super) struct KeyFiles {
     intact: BTreeMap<String, KeyFile>,
     damaged: Vec<String>,
+    /// The failures to read files for lack of a right. Another user may have added them.
+    forbidden: Vec<Failure>,
 }
 
 impl KeyFiles {
@@ -85,24 +54,34 @@ impl KeyFiles {
     async fn read_named(plain: &Repository, names: Vec<String>) -> Outcome<KeyFiles> {
         let mut files = KeyFiles::default();
         for name in names {
-            if let Some(file) = read_one(plain, &name).await? {
-                files.intact.insert(name, file);
-            } else {
-                files.damaged.push(name);
+            match read_one(plain, &name).await {
+                Ok(Some(file)) => {
+                    files.intact.insert(name, file);
+                }
+                Ok(None) => files.damaged.push(name),
+                Err(failure) if failure.code() == ExitCode::Refused => {
+                    files.forbidden.push(failure)
+                }
+                Err(failure) => return Err(failure),
             }
         }
         Ok(files)
     }
 
     fn is_empty(&self) -> bool {
-        self.intact.is_empty() && self.damaged.is_empty()
+        self.intact.is_empty() && self.damaged.is_empty() && self.forbidden.is_empty()
     }
 
-    /// The names of the files that this passphrase opens.
-    pub(super) async fn opened_by(&self, passphrase: &Passphrase) -> Vec<&str> {
+    /// Fails if this user may not read one of the files.
+    pub(super) fn check_readable(&self) -> Outcome<()> {
+        self.forbidden.first().cloned().map_or(Ok(()), Err)
+    }
+
+    /// The names of the files from which this passphrase gets this key.
+    pub(super) async fn opened_by(&self, passphrase: &Passphrase, key: &MasterKey) -> Vec<&str> {
         let mut names = Vec::new();
         for (name, file) in &self.intact {
-            if unlock_file(file, passphrase).await.is_some() {
+            if file.key_id == key.id() && unlock_file(file, passphrase).await.is_some() {
                 names.push(name.as_str());
             }
         }
@@ -114,25 +93,34 @@ impl KeyFiles {
         repository.sync_folders(self.intact.keys())
     }
 
-    /// One line for each file that is damaged or has another master key.
+    /// One line for each file that does not give this key.
     pub(super) fn faults(&self, key: &MasterKey) -> Vec<String> {
+        let damaged = self.damaged.iter().map(|name| {
+            format!("the key file {name} is damaged. Remove it, and add its passphrase again with kv backup passphrase add")
+        });
         let foreign = self.intact.iter().filter(|(_, file)| file.key_id != key.id());
-        let names = self.damaged.iter().chain(foreign.map(|(name, _)| name));
-        Vec::from_iter(names.map(|name| {
-            format!("the key file {name} is damaged, so its passphrase no longer works. Remove it, and use kv backup passphrase add")
-        }))
+        let foreign = foreign
+            .map(|(name, _)| format!("the key file {name} is another repository's. Move it away"));
+        let forbidden = self.forbidden.iter().map(|failure| failure.message().to_owned());
+        damaged.chain(foreign).chain(forbidden).collect()
     }
 
-    async fn master_key(
+    /// The keys that the passphrase opens: at least one, and several if files of another repository were copied here.
+    async fn keys(
         &self,
         repository: &Repository,
         passphrase: &Passphrase,
-    ) -> Outcome<MasterKey> {
+    ) -> Outcome<Vec<Arc<MasterKey>>> {
+        let mut keys: Vec<Arc<MasterKey>> = Vec::new();
         for file in self.intact.values() {
-            if let Some(key) = unlock_file(file, passphrase).await {
-                return Ok(key);
+            if keys.iter().all(|key| key.id() != file.key_id) {
+                keys.extend(unlock_file(file, passphrase).await.map(Arc::new));
             }
         }
+        if !keys.is_empty() {
+            return Ok(keys);
+        }
+        self.check_readable()?;
         let name = &repository.name;
         let Some(damaged) = self.damaged.first() else {
             return Err(Failure::new(
@@ -173,7 +161,9 @@ async fn read_one(plain: &Repository, name: &str) -> Outcome<Option<KeyFile>> {
 
 async fn unlock_file(file: &KeyFile, passphrase: &Passphrase) -> Option<MasterKey> {
     let (file, passphrase) = (file.clone(), passphrase.clone());
-    spawn_blocking(move || file.unlock(&passphrase.0)).await.expect("decrypting does not panic")
+    spawn_blocking(move || file.unlock(passphrase.as_str()))
+        .await
+        .expect("decrypting does not panic")
 }
 
 /// Returns the repository with its master key. `None` if it has neither a key nor a file of a backup.
@@ -191,17 +181,64 @@ pub(super) async fn unlock(
             return if Planted::PlaintextAccepted.is_armed() { Ok(None) } else { Err(refusal) };
         }
     }
-    let key = files.master_key(repository, passphrase).await?;
+    let key = key_of_backups(repository, files.keys(repository, passphrase).await?).await?;
     for fault in files.faults(&key) {
         output.warn(&format!("{fault}."));
     }
-    Ok(Some(repository.with_key(Some(Arc::new(key)))))
+    Ok(Some(repository.with_key(Some(key))))
+}
+
+/// What a manifest is to a reader without a key.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Form {
+    Plain,
+    Encrypted,
+    Damaged,
+}
+
+async fn form_of(plain: &Repository, number: u64) -> Outcome<Form> {
+    match plain.read(&format!("manifests/{number}")).await {
+        Ok(_) => Ok(Form::Plain),
+        Err(failure) if failure == plain.needs_passphrase() => Ok(Form::Encrypted),
+        Err(failure) if Repository::is_damaged(&failure) => Ok(Form::Damaged),
+        Err(failure) => Err(failure),
+    }
+}
+
+/// Chooses the key that opens the newest manifests. Key files can be another repository's, and no backup may continue under their key.
+async fn key_of_backups(
+    plain: &Repository,
+    mut keys: Vec<Arc<MasterKey>>,
+) -> Outcome<Arc<MasterKey>> {
+    let mut has_other_key = false;
+    for number in plain.numbers().await?.into_iter().rev() {
+        for key in &keys {
+            match plain.with_key(Some(key.clone())).read(&format!("manifests/{number}")).await {
+                Ok(_) => return Ok(key.clone()),
+                Err(failure) if Repository::is_damaged(&failure) => {}
+                Err(failure) => return Err(failure),
+            }
+        }
+        has_other_key |= form_of(plain, number).await? == Form::Encrypted;
+    }
+    let name = &plain.name;
+    let message = match keys.pop() {
+        _ if has_other_key => format!(
+            "no manifest of {name} opens with this passphrase's key: its key file is another repository's, or the manifests were changed"
+        ),
+        Some(key) if keys.is_empty() => return Ok(key),
+        _ => format!(
+            "{name} has key files of several repositories, and no intact manifest shows which are its own"
+        ),
+    };
+    Err(Failure::new(ExitCode::Damaged, message).advise(COPY_ADVICE))
 }
 
 /// Why a repository without key files cannot be used with a passphrase. `None` if it is empty.
 async fn refusal_without_key(repository: &Repository) -> Outcome<Option<Failure>> {
     let name = &repository.name;
-    let Some(newest) = repository.numbers().await?.pop() else {
+    let numbers = repository.numbers().await?;
+    if numbers.is_empty() {
         let has_files = repository.list("1").await?.keys().any(|file| backup_of(file).is_some());
         let refusal =
             Failure::usage(format!("{name} has the files of an unfinished backup, but no key"))
@@ -209,16 +246,26 @@ async fn refusal_without_key(repository: &Repository) -> Outcome<Option<Failure>
                     "Remove them without a passphrase: kv backup prune --keep-full 1 --unfinished.",
                 );
         return Ok(has_files.then_some(refusal));
-    };
-    let read = repository.read(&format!("manifests/{newest}")).await;
-    if read == Err(repository.needs_passphrase()) {
-        let message = format!("the repository {name} is encrypted, but its key files are missing");
-        return Ok(Some(Failure::new(ExitCode::Damaged, message).advise(COPY_ADVICE)));
     }
-    Ok(Some(
-        Failure::usage(format!("the repository {name} is not encrypted"))
-            .advise("Give no passphrase, also not in KVORUM_PASSPHRASE_FILE. Encrypted backups need a new repository."),
-    ))
+    let damaged =
+        |message: String| Ok(Some(Failure::new(ExitCode::Damaged, message).advise(COPY_ADVICE)));
+    for number in numbers.into_iter().rev() {
+        match form_of(repository, number).await? {
+            Form::Damaged => {}
+            Form::Encrypted => {
+                return damaged(format!(
+                    "the repository {name} is encrypted, but its key files are missing"
+                ));
+            }
+            Form::Plain => {
+                return Ok(Some(
+                    Failure::usage(format!("the repository {name} is not encrypted"))
+                        .advise("Give no passphrase, also not in KVORUM_PASSPHRASE_FILE. Encrypted backups need a new repository."),
+                ));
+            }
+        }
+    }
+    damaged(format!("the repository {name} has neither a key file nor an intact manifest"))
 }
 
 /// Chooses the master key of a repository that was found empty, and returns the repository with it. `number` is that of the next backup.
@@ -261,7 +308,7 @@ pub(super) async fn add(repository: &Repository, passphrase: &Passphrase) -> Out
 
 fn encode(repository: &Repository, passphrase: &Passphrase) -> Bytes {
     let key = repository.key().expect("the repository is unlocked");
-    serde_json::to_vec(&KeyFile::new(key, &passphrase.0)).expect("its keys are text").into()
+    serde_json::to_vec(&KeyFile::new(key, passphrase.as_str())).expect("its keys are text").into()
 }
 
 /// Checks that a new backup is encrypted with the repository's key, or that neither has one.

@@ -11,7 +11,8 @@ use kvorum_protocol::{BucketName, ErrorClass};
 use object_store::local::LocalFileSystem;
 
 use crate::connect::explain;
-use crate::copy::backup::key_files::{self, Passphrase};
+use crate::copy::backup::key_files;
+use crate::copy::backup::passphrase_file::Passphrase;
 use crate::copy::backup::repository::Repository;
 use crate::copy::backup::s3;
 use crate::copy::directory;

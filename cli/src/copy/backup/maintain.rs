@@ -18,7 +18,7 @@ use crate::terminal::failure::{Failure, Outcome};
 use crate::terminal::output::{Align, Output, Step, Table, units};
 
 pub(super) async fn list(repository: &Repository, output: Output) -> Outcome<()> {
-    let mut table = Table::new(&[
+    let mut columns = vec![
         ("backup", Align::Right),
         ("kind", Align::Left),
         ("began (UTC)", Align::Left),
@@ -28,7 +28,12 @@ pub(super) async fn list(repository: &Repository, output: Output) -> Outcome<()>
         ("deleted", Align::Right),
         ("left out", Align::Right),
         ("stored", Align::Right),
-    ]);
+    ];
+    let is_encrypted = repository.key().is_some();
+    if is_encrypted {
+        columns.push(("tokens", Align::Left));
+    }
+    let mut table = Table::new(&columns);
     let mut documents = Vec::new();
     let mut result = Ok(());
     for number in repository.numbers().await? {
@@ -53,6 +58,9 @@ pub(super) async fn list(repository: &Repository, output: Output) -> Outcome<()>
         ];
         row.extend([keys, changed, deleted, manifest.left_out() as u64].map(units::count));
         row.push(units::bytes(bytes));
+        if is_encrypted {
+            row.push(if manifest.tokens.is_some() { "yes" } else { "no" }.to_owned());
+        }
         table.row(row);
         if manifest.follows_loss && !documents.is_empty() {
             warn_of_loss(number, output);
@@ -96,6 +104,7 @@ pub(super) async fn verify(
         None => None,
     };
     let mut report = check(repository, only, output).await?;
+    let are_backups_intact = report.damaged.is_empty() && report.faults.is_empty();
     if let Some(key) = repository.key().filter(|_| only.is_none()) {
         report.faults.extend(KeyFiles::read(repository).await?.faults(key));
     }
@@ -110,6 +119,10 @@ pub(super) async fn verify(
             output.warn(&format!("{fault}. Backup {number} does not need that file."));
         }
         return Ok(());
+    }
+    if are_backups_intact && !report.faults.is_empty() {
+        let message = "The backups are intact, but not all key files.";
+        return Err(Failure::new(ExitCode::Damaged, message).advise_all(report.faults));
     }
     report.verdict()
 }

@@ -13,6 +13,7 @@ use crate::copy::backup::chain::{Chain, Manifest};
 use crate::copy::backup::location::Location;
 use crate::copy::backup::maintain::check;
 use crate::copy::backup::repository::{Repository, backup_of, is_half_written};
+use crate::copy::backup::tokens;
 use crate::copy::disks::OwnerDisks;
 use crate::copy::planted::Planted;
 use crate::copy::write::target::{may_be_archived, needs_versioning};
@@ -128,6 +129,7 @@ async fn prune_old(
     if !pruned.is_empty() && !dry_run && !no_verify {
         verify(repository, newest, &last_copies, output).await?;
     }
+    tokens::warn_if_last_are_pruned(repository, &pruned, &kept, output).await;
     // A higher number belongs to a run that may still be writing.
     let is_unneeded =
         |file: &String| backup_of(file).is_some_and(|it| it <= newest) && !needed.contains(file);

@@ -77,6 +77,9 @@ pub(crate) struct RestoreArguments {
     /// Also restore the access tokens and S3 keys, from the newest backup that has them; needs the operator's certificate
     #[arg(long, requires = "passphrase_file")]
     with_tokens: bool,
+    /// Take the tokens from this backup instead; those that were revoked since become valid again
+    #[arg(long, value_name = "WHICH", requires = "with_tokens")]
+    tokens_from: Option<Choice>,
     #[command(flatten)]
     connection: ConnectionArguments,
 }
@@ -113,7 +116,7 @@ pub(crate) async fn run(options: &RestoreArguments, output: Output) -> Outcome<E
         connect_with(&options.connection, output, |it| it.deadline(deadline(&options.connection)))
             .await?;
     let restore = Restore { options, chain: &chain, client, prefix, output };
-    let tokens = restore.check_tokens(backup).await?;
+    let tokens = restore.check_tokens().await?;
     let mut found = Vec::new();
     for saved in &chosen {
         found.push(restore.check_target(saved).await?);
@@ -163,14 +166,9 @@ pub(crate) async fn run(options: &RestoreArguments, output: Output) -> Outcome<E
     tally.end_keys(options, is_pruned, progress)?;
     // The tokens come last, so that no application gets access to a half-restored bucket.
     if let Some(tokens) = tokens {
-        tally.tokens = Some(tokens.restore(&restore.client, output).await.map_err(lacks_tokens)?);
+        tally.tokens = Some(tokens.restore(&restore.client, output).await?);
     }
     tally.report(output)
-}
-
-fn lacks_tokens(failure: Failure) -> Failure {
-    let message = "The keys are restored, but not all tokens. Run it again with --existing keep.";
-    Failure::new(ExitCode::Unknown, message).advise(failure.message()).advise_all(failure.advice())
 }
 
 /// An earlier release has saved a bucket as unversioned, with histories, if versioning was enabled during the backup.
@@ -252,12 +250,12 @@ struct Restore<'a> {
 
 impl Restore<'_> {
     /// Reads the tokens if they are to be restored, and checks the right to do that.
-    async fn check_tokens(&self, backup: u64) -> Outcome<Option<SavedTokens>> {
+    async fn check_tokens(&self) -> Outcome<Option<SavedTokens>> {
         if !self.options.with_tokens {
             return Ok(None);
         }
         SavedTokens::check_rights(&self.client).await?;
-        SavedTokens::newest(&self.chain.repository, backup, self.output).await.map(Some)
+        SavedTokens::find(&self.chain.repository, self.options.tokens_from).await.map(Some)
     }
 
     /// Creates or changes the buckets. `found` has those that the target had before.
