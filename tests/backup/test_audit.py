@@ -130,10 +130,11 @@ def test_a_gateway_logs_changes_and_removed_versions_with_the_s3_key(audited):
     removed = s3.delete_object(Bucket="photos", Key="cat", VersionId=version)
     s3.delete_bucket(Bucket="photos")
 
-    for action in "CreateBucket", "PutBucketVersioning", "DeleteBucket":
-        audited.change(action=action, **by_key)
-    audited.change(action="PutBucketAcl", detail="public-read", **by_key)
-    audited.change(action="PutObjectAcl", key="cat", detail="public", **by_key)
+    audited.change(action="CreateBucket", detail="private", **by_key)
+    audited.change(action="PutBucketVersioning", detail="Enabled", **by_key)
+    audited.change(action="DeleteBucket", **by_key)
+    audited.change(action="PutBucketAcl", detail="public read", **by_key)
+    audited.change(action="PutObjectAcl", key="cat", detail="public read", **by_key)
     line = audited.change(action="DeleteObject", key="cat", detail=f"version {version}", **by_key)
     assert line["id"] == removed["ResponseMetadata"]["RequestId"]
     assert not audited.lines(action="PutObject")
@@ -203,10 +204,33 @@ def test_a_gateway_logs_refusals_without_their_signatures(audited, rule):
 
         url = s3.generate_presigned_url("get_object", {"Bucket": "photos", "Key": "cat"})
         assert get_status(url.replace("/cat", "/dog")) == 403
-        assert audited.lines(outcome="refused", caller="anonymous", error="SignatureDoesNotMatch")
+        assert audited.lines(caller="anonymous", token=key["access_key"], error="SignatureDoesNotMatch")
+        assert get_status(url.replace("?", "%3F")) == 403
         assert re.search("Signature=([0-9a-f]{64})", url)[1] not in audited.text()
 
     rule(audited, "538-audit-has-query", check)
+
+
+def test_a_restore_that_replaces_a_null_version_is_logged(audited):
+    s3 = audited.quiet_s3()
+    s3.create_bucket(Bucket="photos")
+    s3.put_object(Bucket="photos", Key="cat", Body=b"old")
+    audited.kv("backup", "create", "backups")
+    s3.put_object(Bucket="photos", Key="cat", Body=b"new")
+    versioned(s3)
+    audited.kv("restore", "backups", "--existing", "replace")
+    assert audited.lines(action="replace null version", key="cat", outcome="done")
+
+
+def test_a_refusal_has_a_short_line(audited):
+    audited.quiet_s3()
+    assert get_status(f"{audited.endpoint}/default/{'k' * 1000}") == 403
+    token = audited.kv("auth", "create", "reader", "--bucket", "default:read").decode().strip()
+    with pytest.raises(errors.Forbidden):
+        audited.connect(token=token).bucket().put(bytes(4096), b"x")
+    lengths = [len(json.dumps(line)) for line in audited.lines(outcome="refused")]
+    assert len(lengths) == 2
+    assert max(lengths) < 1000
 
 
 def test_refusals_beyond_the_limit_are_counted(audited):
@@ -244,5 +268,5 @@ def test_a_node_names_the_certificate_of_an_operator_and_logs_its_refusal():
             return any(all(part in line for part in parts) for line in (site.dir / "log").read_text().splitlines())
 
         assert has_line('outcome="done" action="bucket create"', f'caller="operator" certificate="{serial}"')
-        assert has_line('outcome="done" action="certificate revoke"')
+        assert has_line(f'outcome="done" action="certificate revoke" detail="{serial}"')
         until(lambda: has_line('outcome="refused" action="connect"'))

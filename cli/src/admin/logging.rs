@@ -2,7 +2,6 @@
 
 use std::fmt::Write;
 use std::io::{self, IsTerminal};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::thread;
 use std::time::{Duration, SystemTime};
@@ -22,12 +21,15 @@ use crate::terminal::failure::{Failure, Outcome};
 /// Anyone who reaches a port can cause refusals, and must not be able to fill the disk with them.
 const REFUSALS_PER_SECOND: u64 = 100;
 
+/// The refusals of the current second.
+static REFUSALS: AtomicU64 = AtomicU64::new(0);
+
 /// Sets up logging. Call it once per process.
 ///
 /// # Errors
 /// The configured level is neither a log level nor a filter, or logging is already set up.
-pub(crate) fn begin(config: &LogConfig) -> Outcome<()> {
-    let filter = filter(&config.level)?.and(RefusalLimit::start());
+pub(crate) fn begin(config: &LogConfig) -> Outcome<LogGuard> {
+    let filter = filter(&config.level)?.and(RefusalLimit);
     // Drop log lines that cannot be written: reporting the error on the same broken standard error would panic.
     let lines = fmt::layer().with_writer(io::stderr).log_internal_errors(false);
     let lines = match config.format {
@@ -39,31 +41,36 @@ pub(crate) fn begin(config: &LogConfig) -> Outcome<()> {
         .with(lines.with_filter(filter))
         .with(RecentWarnings.with_filter(LevelFilter::WARN))
         .try_init();
-    begun.map_err(|error| Failure::usage(format!("cannot set up logging: {error}")))
+    begun.map_err(|error| Failure::usage(format!("cannot set up logging: {error}")))?;
+    thread::spawn(|| {
+        loop {
+            thread::sleep(Duration::from_secs(1));
+            end_second();
+        }
+    });
+    Ok(LogGuard)
 }
 
-/// Drops the audit log's refusals beyond the limit, and logs their number after each second.
-struct RefusalLimit {
-    in_this_second: Arc<AtomicU64>,
-}
+/// Logs the last count of dropped refusals when the process ends.
+#[must_use]
+pub(crate) struct LogGuard;
 
-impl RefusalLimit {
-    fn start() -> RefusalLimit {
-        let in_this_second = Arc::new(AtomicU64::new(0));
-        let counted = in_this_second.clone();
-        // A filter cannot log by itself.
-        thread::spawn(move || {
-            loop {
-                thread::sleep(Duration::from_secs(1));
-                let count = counted.swap(0, Ordering::Relaxed).saturating_sub(REFUSALS_PER_SECOND);
-                if count > 0 {
-                    tracing::info!(target: "audit", outcome = "refused", action = "not logged", count);
-                }
-            }
-        });
-        RefusalLimit { in_this_second }
+impl Drop for LogGuard {
+    fn drop(&mut self) {
+        end_second();
     }
 }
+
+/// Logs how many refusals were dropped, and starts counting again. A filter cannot log by itself.
+fn end_second() {
+    let count = REFUSALS.swap(0, Ordering::Relaxed).saturating_sub(REFUSALS_PER_SECOND);
+    if count > 0 {
+        tracing::info!(target: "audit", outcome = "refused", action = "not logged", count);
+    }
+}
+
+/// Drops the audit log's refusals beyond the limit.
+struct RefusalLimit;
 
 impl<S> Filter<S> for RefusalLimit {
     fn enabled(&self, _: &Metadata<'_>, _: &Context<'_, S>) -> bool {
@@ -76,7 +83,7 @@ impl<S> Filter<S> for RefusalLimit {
 
     fn event_enabled(&self, event: &Event<'_>, _: &Context<'_, S>) -> bool {
         event.metadata().name() != "refusal"
-            || self.in_this_second.fetch_add(1, Ordering::Relaxed) < REFUSALS_PER_SECOND
+            || REFUSALS.fetch_add(1, Ordering::Relaxed) < REFUSALS_PER_SECOND
     }
 
     fn max_level_hint(&self) -> Option<LevelFilter> {

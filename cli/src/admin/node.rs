@@ -131,7 +131,7 @@ pub(crate) fn run_node(options: &StartArguments, output: Output) -> Outcome<Exit
         return supervisor::run(options, nodes, output);
     }
     let config = settings(options, output)?;
-    logging::begin(&config.log)?;
+    let _log = logging::begin(&config.log)?;
     options.bug.in_engine()?.into_iter().for_each(plant);
     let ended = if options.until_stdin_closes {
         let home = Home::of(options.occupies.as_deref());

@@ -162,7 +162,8 @@ pub(crate) fn run(options: &S3Arguments, output: Output) -> Outcome<ExitCode> {
     }
     // `s3s` logs every refused request as an error, and signatures at lower levels.
     let format = if output.is_json() { LogFormat::Json } else { LogFormat::Text };
-    logging::begin(&LogConfig { level: format!("{},s3s=off", options.log_level), format })?;
+    let _log =
+        logging::begin(&LogConfig { level: format!("{},s3s=off", options.log_level), format })?;
     crate::terminal::files::raise_open_files();
     wait_on(tokio::runtime::Builder::new_multi_thread(), async {
         let client =

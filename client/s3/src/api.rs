@@ -52,12 +52,12 @@ async fn serve<I, O, F: Future<Output = S3Result<O>>>(
 }
 
 /// Lists the calls with their functions: first those for objects and those that only read, then the changes of buckets, which the audit log
-/// records. Last come the settings that no bucket has, each with S3's error for that or `None`.
+/// records, some with a function for its detail. Last come the settings that no bucket has, each with S3's error for that or `None`.
 macro_rules! calls {
     (
         $($module:ident::$call:ident($input:ident) -> $output:ident $(=> $send:ident)?;)*
         ---
-        $($changer:ident::$change:ident($wanted:ident) -> $changed:ident;)*
+        $($changer:ident::$change:ident($wanted:ident) -> $changed:ident $(, $describe:ident)?;)*
         ---
         $($getter:ident($asked:ident) -> $empty:ident = $code:expr;)*
     ) => {
@@ -74,7 +74,7 @@ macro_rules! calls {
             $(async fn $change(&self, request: S3Request<dto::$wanted>) -> S3Result<S3Response<dto::$changed>> {
                 let (call, input) = Call::of(&self.0, request)?;
                 let started = call.is_granted(&input.bucket, Need::Admin).then(|| {
-                    Entry::of_call(&call, &input.bucket).with_detail(acl::canned_name(&call)).start()
+                    Entry::of_call(&call, &input.bucket) $(.with_detail($changer::$describe(&call, &input)))? .start()
                 });
                 let tracked = call.tracked.clone();
                 let result = serve(call, input, &tracked, $changer::$change).await;
@@ -129,10 +129,10 @@ calls! {
     tagging::delete_object_tagging(DeleteObjectTaggingInput) -> DeleteObjectTaggingOutput;
     write::put_object(PutObjectInput) -> PutObjectOutput;
     ---
-    acl::put_bucket_acl(PutBucketAclInput) -> PutBucketAclOutput;
-    bucket::create_bucket(CreateBucketInput) -> CreateBucketOutput;
+    acl::put_bucket_acl(PutBucketAclInput) -> PutBucketAclOutput, describe_bucket_acl;
+    bucket::create_bucket(CreateBucketInput) -> CreateBucketOutput, describe_creation;
     bucket::delete_bucket(DeleteBucketInput) -> DeleteBucketOutput;
-    bucket::put_bucket_versioning(PutBucketVersioningInput) -> PutBucketVersioningOutput;
+    bucket::put_bucket_versioning(PutBucketVersioningInput) -> PutBucketVersioningOutput, describe_versioning;
     cors::put_bucket_cors(PutBucketCorsInput) -> PutBucketCorsOutput;
     cors::delete_bucket_cors(DeleteBucketCorsInput) -> DeleteBucketCorsOutput;
     lifecycle::put_bucket_lifecycle_configuration(PutBucketLifecycleConfigurationInput) -> PutBucketLifecycleConfigurationOutput;

@@ -39,7 +39,6 @@ use crate::api::cors;
 use crate::audit::{Entry, Origin};
 use crate::error::{require, without_controls};
 use crate::memory::{Reservation, Sender};
-use crate::planted::Planted;
 use crate::user_agent::UserAgent;
 use crate::{Gateway, catalog, limits};
 
@@ -342,6 +341,7 @@ impl Router {
             uri,
             user_agent: UserAgent::of(request.headers()),
         };
+        let authorization = request.headers().get("authorization").cloned();
         tracked.lock().length = length;
         tracked.lock().origin = Some(Origin { id: arrival.id.clone(), address: peer });
         tracked.set_header("x-amz-request-id", &arrival.id);
@@ -360,11 +360,9 @@ impl Router {
         }
         let Arrival { began, id, peer, method, uri, bucket, .. } = arrival;
         if response.status() == StatusCode::FORBIDDEN {
-            let path =
-                if Planted::AuditHasQuery.is_armed() { &uri.to_string() } else { uri.path() };
-            let entry =
-                Entry::of_request(&progress, &bucket).with_detail(Some(format!("{method} {path}")));
-            entry.log_refused(error.as_deref());
+            let authorization = authorization.as_ref().and_then(|it| it.to_str().ok());
+            Entry::of_refused(&self.gateway, &progress, (&method, &bucket, &uri), authorization)
+                .log_refused(error.as_deref());
         }
         let call = progress.call.as_deref().unwrap_or("None");
         self.gateway.metrics.count(call, response.status(), began.elapsed());

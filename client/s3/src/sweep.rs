@@ -149,7 +149,8 @@ impl Sweep<'_> {
             }
             let current = if latest[0].is_marker { 0 } else { latest[0].revision() };
             let entry = Entry::of_lifecycle_rule(self.bucket.name.as_str()).with_key(name);
-            let started = entry.with_detail(Some(format!("revision {revision}"))).start();
+            let verb = if revision == current { "delete" } else { "remove" };
+            let started = entry.with_detail(Some(format!("{verb} revision {revision}"))).start();
             let result = if revision == current {
                 keys.delete(key.to_bytes()).if_revision(current).send().await
             } else {

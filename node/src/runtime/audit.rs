@@ -11,12 +11,13 @@ use std::fmt::Display;
 use std::net::SocketAddr;
 use std::rc::Rc;
 
+use kvorum_protocol::message::PutOutcome;
 use kvorum_protocol::{ErrorClass, Request, RequestError, Response, TokenId};
 use rustls::pki_types::CertificateDer;
 use webpki::EndEntityCert;
 
 use crate::access::{AccessTokens, Caller, Shown};
-use crate::runtime::audit::action::{Action, audited};
+use crate::runtime::audit::action::{Action, audited, serial_text};
 
 /// A client as the transport knows it.
 pub(crate) struct Origin {
@@ -30,10 +31,7 @@ impl Origin {
     /// `chain` is verified, and may be empty.
     pub(crate) fn new(address: SocketAddr, shown: Shown, chain: &[CertificateDer<'_>]) -> Origin {
         let certificate = chain.first().and_then(|der| EndEntityCert::try_from(der).ok());
-        let serial = certificate.map(|certificate| {
-            let digits = certificate.serial().iter().skip_while(|byte| **byte == 0);
-            digits.map(|byte| format!("{byte:02X}")).collect()
-        });
+        let serial = certificate.map(|certificate| serial_text(certificate.serial()));
         Origin { address, shown, serial }
     }
 
@@ -103,7 +101,7 @@ impl Entry {
         error: &RequestError,
     ) {
         let action = audited(request.bare()).unwrap_or_else(|| Action::of(request));
-        let entry = Entry::new(origin, caller, access, action);
+        let entry = Entry::new(origin, caller, access, action.brief());
         log!("refusal", &entry, "refused", error.to_string());
     }
 
@@ -127,7 +125,11 @@ impl Entry {
                 ("unknown", Some(error.to_string()))
             }
             Response::Error { error } => ("failed", Some(error.to_string())),
-            Response::BatchPut(_) => return self.end_unknown("each item has its own outcome"),
+            Response::BatchPut(batch)
+                if batch.outcomes.iter().any(|it| matches!(it, PutOutcome::Failed { .. })) =>
+            {
+                ("unknown", Some("some items have failed".to_owned()))
+            }
             _ => ("done", None),
         };
         log!("change", &self, outcome, error);

@@ -179,8 +179,8 @@ pub(super) async fn put_object_acl(
     }
     let need = if id.is_some() { Need::EditVersion(&input.key) } else { Need::Edit(&input.key) };
     call.bucket(&input.bucket, need).await?;
-    let acl = if tags.is_empty() { "private" } else { "public" };
-    let detail = id.map_or(acl.to_owned(), |id| format!("{acl}, version {id}"));
+    let acl = describe(if tags.is_empty() { Rights::NONE } else { Rights::READ });
+    let detail = id.map_or(acl.clone(), |id| format!("{acl}, version {id}"));
     let started =
         Entry::of_call(&call, &input.bucket).with_key(&input.key).with_detail(Some(detail)).start();
     let result = tagging::retag(&call, (&input.bucket, &input.key, id), ACL, tags).await;
@@ -188,7 +188,11 @@ pub(super) async fn put_object_acl(
     result.map(|_| dto::PutObjectAclOutput::default())
 }
 
-/// The canned ACL that a request names, for the audit log.
-pub(super) fn canned_name(call: &Call) -> Option<String> {
-    call.header("x-amz-acl").map(str::to_owned)
+pub(super) fn describe_bucket_acl(call: &Call, input: &dto::PutBucketAclInput) -> Option<String> {
+    replacement(call, input.access_control_policy.clone()).ok().map(describe)
+}
+
+/// An ACL in the audit log.
+pub(super) fn describe(public: Rights) -> String {
+    if public == Rights::NONE { "private".to_owned() } else { format!("public {public}") }
 }

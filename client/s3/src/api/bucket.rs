@@ -19,6 +19,10 @@ use crate::{limits, object};
 /// In this region, S3 reports no location, and creating one's own bucket again succeeds.
 const FIRST_REGION: &str = "us-east-1";
 
+pub(super) fn describe_creation(call: &Call, _: &dto::CreateBucketInput) -> Option<String> {
+    acl::requested(call, None).ok().map(acl::describe)
+}
+
 pub(super) async fn create_bucket(
     call: Call,
     input: dto::CreateBucketInput,
@@ -291,6 +295,13 @@ pub(super) async fn get_bucket_versioning(
         status: status.map(BucketVersioningStatus::from_static),
         mfa_delete: None,
     })
+}
+
+pub(super) fn describe_versioning(
+    _: &Call,
+    input: &dto::PutBucketVersioningInput,
+) -> Option<String> {
+    input.versioning_configuration.status.as_ref().map(|status| status.as_str().to_owned())
 }
 
 pub(super) async fn put_bucket_versioning(

@@ -2,17 +2,27 @@
 //!
 //! The match is exhaustive, so a new request does not compile without that decision.
 
+use std::cmp::Reverse;
+
 use kvorum_protocol::access::S3Role;
 use kvorum_protocol::message::{
-    BucketSet, ChangeStep, EditVersion, HintsAsk, TasksAsk, TokenCreate,
+    BatchPut, BucketSet, ChangeStep, EditVersion, FinishUpload, HintsAsk, Put, PutItem, TasksAsk,
+    TokenCreate,
 };
-use kvorum_protocol::{ACL_TAG, BucketName, Key, Request, VersionEdit};
+use kvorum_protocol::{ACL_TAG, BucketName, Context, Key, Replaces, Request, VersionEdit};
 use kvorum_ring::NodeId;
+use webpki::BorrowedCertRevocationList;
 
 use crate::epoch::decode_layout;
 
 /// The keys under which S3 gateways keep the ACLs and lifecycle rules of buckets, in their own bucket.
 const S3_CONFIGURATIONS: &[u8] = b"bucket/";
+
+/// With the longest key, a line stays below the 48 KiB at which journald splits it.
+const DETAIL_BYTES: usize = 8 << 10;
+
+/// The longest key and detail of a refusal. A caller without rights must not be able to fill the disk.
+const REFUSED_BYTES: usize = 256;
 
 pub(super) struct Action {
     pub(super) name: &'static str,
@@ -38,8 +48,22 @@ impl Action {
     }
 
     fn detailed(request: &Request, detail: String) -> Action {
-        Action { detail: Some(detail), ..Action::of(request) }
+        Action { detail: Some(shortened(detail, DETAIL_BYTES)), ..Action::of(request) }
     }
+
+    /// The action for the line of a refusal.
+    pub(super) fn brief(self) -> Action {
+        let shorten = |text| shortened(text, REFUSED_BYTES);
+        Action { key: self.key.map(shorten), detail: self.detail.map(shorten), ..self }
+    }
+}
+
+fn shortened(mut text: String, bytes: usize) -> String {
+    if text.len() > bytes {
+        text.truncate(text.floor_char_boundary(bytes));
+        text += "...";
+    }
+    text
 }
 
 /// How the log describes a request. `None` if it is logged only when it is refused.
@@ -57,16 +81,16 @@ pub(super) fn audited(request: &Request) -> Option<Action> {
             format!("{verb} {}", if kinds.is_empty() { "all".to_owned() } else { kinds.join(",") })
         }
         // An empty list only asks for the enforced ones.
-        Request::CertificateRevoke(revoke) => {
-            return (!revoke.list.is_empty()).then(|| Action::of(request));
-        }
+        Request::CertificateRevoke(revoke) if revoke.list.is_empty() => return None,
+        Request::CertificateRevoke(revoke) => revoked_serials(&revoke.list),
         Request::BucketDelete(_) | Request::TokenExport(_) => return Some(Action::of(request)),
         Request::EditVersion(edit) => return version_edit(request, edit),
-        Request::BatchPut(batch) => {
-            let keys = batch.items.iter().map(|item| &item.key);
-            let changed = keys.filter(|key| is_s3_configuration(&batch.bucket, key));
-            let changed = Vec::from_iter(changed.map(Key::to_string));
-            return (!changed.is_empty()).then(|| Action::detailed(request, changed.join(" ")));
+        Request::BatchPut(batch) => audited_items(batch)?,
+        Request::Put(Put { replaces, .. })
+        | Request::FinishUpload(FinishUpload { replaces, .. })
+            if replaces_null_version(replaces) =>
+        {
+            return Some(Action { name: "replace null version", ..Action::of(request) });
         }
         Request::Put(_) | Request::Delete(_) | Request::Update(_) | Request::FinishUpload(_) => {
             let (bucket, key) = request.key()?;
@@ -112,8 +136,25 @@ pub(super) fn audited(request: &Request) -> Option<Action> {
     Some(Action::detailed(request, detail))
 }
 
+fn audited_items(batch: &BatchPut) -> Option<String> {
+    let is_audited = |item: &&PutItem| {
+        replaces_null_version(&item.replaces) || is_s3_configuration(&batch.bucket, &item.key)
+    };
+    let keys = Vec::from_iter(batch.items.iter().filter(is_audited).map(|item| &item.key));
+    let first = keys.first()?;
+    Some(format!("{} keys, the first is {first}", keys.len()))
+}
+
 fn is_s3_configuration(bucket: &BucketName, key: &Key) -> bool {
     key.as_bytes().starts_with(S3_CONFIGURATIONS) && bucket.is_s3_state()
+}
+
+/// A restore or a mirror removes a key's null version in this way, even if versioning is enabled.
+fn replaces_null_version(replaces: &Replaces<Context>) -> bool {
+    matches!(
+        replaces,
+        Replaces::Version { is_null: true, .. } | Replaces::OldVersion { is_null: true, .. }
+    )
 }
 
 fn pause_or_resume(paused: bool) -> &'static str {
@@ -135,9 +176,11 @@ fn bucket_settings(set: &BucketSet) -> String {
     let settings = &set.bucket.settings;
     let mut text = format!("rule {}", settings.rule.name());
     let numbers = [
+        ("n", settings.n().map(u64::from)),
         ("r", settings.r.map(u64::from)),
         ("w", settings.w.map(u64::from)),
         ("ttl_ms", settings.ttl_ms),
+        ("erasure code over", settings.inline_bytes.map(u64::from)),
     ];
     for (name, number) in numbers {
         if let Some(number) = number {
@@ -161,23 +204,36 @@ fn new_token(TokenCreate { id, terms, scope }: &TokenCreate) -> String {
     format!("{kind} {id} ({}): {}", terms.name, grants.join(" "))
 }
 
-fn layout_change(step: &ChangeStep) -> String {
-    let listed = |nodes: &mut dyn Iterator<Item = NodeId>| {
-        Vec::from_iter(nodes.map(|node| node.to_string())).join(" ")
+/// The serial numbers on a revocation list, the latest revocation first.
+fn revoked_serials(der: &[u8]) -> String {
+    let Ok(list) = BorrowedCertRevocationList::from_der(der) else {
+        return "a malformed list".to_owned();
     };
+    let mut entries = Vec::from_iter((&list).into_iter().map_while(Result::ok));
+    entries.sort_by_key(|entry| Reverse(entry.revocation_date));
+    Vec::from_iter(entries.iter().map(|entry| serial_text(entry.serial_number))).join(" ")
+}
+
+/// A certificate's serial number as OpenSSL prints it.
+pub(super) fn serial_text(serial: &[u8]) -> String {
+    serial.iter().skip_while(|byte| **byte == 0).map(|byte| format!("{byte:02X}")).collect()
+}
+
+fn layout_change(step: &ChangeStep) -> String {
     match step {
-        ChangeStep::Move { layout } => match decode_layout(layout) {
-            Ok(layout) => {
-                format!("move to {}", listed(&mut layout.members().iter().map(|member| member.id)))
-            }
-            Err(_) => "move to a malformed layout".to_owned(),
-        },
-        ChangeStep::Cancel => "cancel".to_owned(),
-        ChangeStep::Lose { nodes, anew: false } => {
-            format!("declare lost {}", listed(&mut nodes.iter().copied()))
+        ChangeStep::Move { layout } => {
+            let Ok(layout) = decode_layout(layout) else {
+                return "move to a malformed layout".to_owned();
+            };
+            let members = layout.members().iter().map(|member| {
+                format!("{} (weight {}, zone {})", member.id, member.weight.get(), member.zone)
+            });
+            format!("move to {}", Vec::from_iter(members).join(", "))
         }
-        ChangeStep::Lose { nodes, anew: true } => {
-            format!("force recovery without {}", listed(&mut nodes.iter().copied()))
+        ChangeStep::Cancel => "cancel".to_owned(),
+        ChangeStep::Lose { nodes, anew } => {
+            let verb = if *anew { "force recovery without" } else { "remove" };
+            format!("{verb} {}", Vec::from_iter(nodes.iter().map(NodeId::to_string)).join(" "))
         }
         ChangeStep::AddClass { n } => format!("add replication factor {n}"),
         ChangeStep::AllowConsensus => "allow consensus buckets".to_owned(),
