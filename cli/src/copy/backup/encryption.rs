@@ -7,7 +7,7 @@
 
 use std::num::NonZeroU32;
 
-use ring::aead::{AES_256_GCM, Aad, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
+use ring::aead::{AES_256_GCM, Aad, LessSafeKey, NONCE_LEN, Nonce, Tag, UnboundKey};
 use ring::rand::{SystemRandom, generate};
 use ring::{hkdf, hmac, pbkdf2};
 use serde::{Deserialize, Serialize};
@@ -16,11 +16,8 @@ use crate::copy::planted::Planted;
 use crate::terminal::encoding::{base64, from_base64};
 
 const KEY_BYTES: usize = 32;
-const SALT_BYTES: usize = 32;
-const TAG_BYTES: usize = 16;
-
-/// How much longer a message becomes.
-pub(super) const OVERHEAD_BYTES: usize = SALT_BYTES + TAG_BYTES;
+pub(super) const SALT_BYTES: usize = 32;
+pub(super) const TAG_BYTES: usize = 16;
 
 /// The iterations of PBKDF2-HMAC-SHA256 for a new key file, as OWASP recommends.
 const ITERATIONS: NonZeroU32 = NonZeroU32::new(600_000).unwrap();
@@ -49,15 +46,16 @@ impl MasterKey {
         MasterKey(random_bytes())
     }
 
-    /// Appends the salt, the encrypted message and its tag to `output`. The tag also covers the `path`.
-    pub(super) fn encrypt(&self, path: &str, message: &[u8], output: &mut Vec<u8>) {
-        let salt: [u8; SALT_BYTES] =
-            if Planted::SaltRepeated.is_armed() { [0; SALT_BYTES] } else { random_bytes() };
-        output.extend(salt);
-        encrypt_once(self.file_key(&salt), authenticated(path), message, output);
+    /// Encrypts in place, and returns the tag, which also covers the `path`. `bytes` has room for the salt, and then the message.
+    pub(super) fn encrypt(&self, path: &str, bytes: &mut [u8]) -> Tag {
+        let (salt, message) = bytes.split_first_chunk_mut::<SALT_BYTES>().expect("it has room");
+        if !Planted::SaltRepeated.is_armed() {
+            *salt = random_bytes();
+        }
+        encrypt_once(self.file_key(salt), authenticated(path), message)
     }
 
-    /// Reverses [`MasterKey::encrypt`] in place. `None` for another key, another path or a changed byte.
+    /// Decrypts a salt, a message and its tag in place. `None` for another key, another path or a changed byte.
     pub(super) fn decrypt<'a>(&self, path: &str, encrypted: &'a mut [u8]) -> Option<&'a [u8]> {
         let (salt, message) = encrypted.split_first_chunk_mut::<SALT_BYTES>()?;
         decrypt_once(self.file_key(salt), authenticated(path), message)
@@ -87,8 +85,9 @@ impl KeyFile {
     /// Encrypts the master key with a passphrase. This takes a fraction of a second.
     pub(super) fn new(key: &MasterKey, passphrase: &str) -> KeyFile {
         let salt: [u8; SALT_BYTES] = random_bytes();
-        let mut encrypted_key = Vec::new();
-        encrypt_once(stretch(passphrase, &salt, ITERATIONS), b"", &key.0, &mut encrypted_key);
+        let mut encrypted_key = key.0.to_vec();
+        let tag = encrypt_once(stretch(passphrase, &salt, ITERATIONS), b"", &mut encrypted_key);
+        encrypted_key.extend_from_slice(tag.as_ref());
         KeyFile {
             format: KEY_FILE_FORMAT,
             key_id: key.id(),
@@ -126,15 +125,12 @@ fn stretch(passphrase: &str, salt: &[u8], iterations: NonZeroU32) -> UnboundKey 
     UnboundKey::new(&AES_256_GCM, &key).expect("the key has the right length")
 }
 
-/// Appends the encrypted message and its tag. No other message may be encrypted with this key.
-fn encrypt_once(key: UnboundKey, associated: &[u8], message: &[u8], output: &mut Vec<u8>) {
-    let start = output.len();
-    output.extend_from_slice(message);
+/// No other message may be encrypted with this key.
+fn encrypt_once(key: UnboundKey, associated: &[u8], message: &mut [u8]) -> Tag {
     let nonce = Nonce::assume_unique_for_key([0; NONCE_LEN]);
-    let tag = LessSafeKey::new(key)
-        .seal_in_place_separate_tag(nonce, Aad::from(associated), &mut output[start..])
-        .expect("the message is shorter than 64 GiB");
-    output.extend_from_slice(tag.as_ref());
+    LessSafeKey::new(key)
+        .seal_in_place_separate_tag(nonce, Aad::from(associated), message)
+        .expect("the message is shorter than 64 GiB")
 }
 
 fn decrypt_once<'a>(key: UnboundKey, associated: &[u8], bytes: &'a mut [u8]) -> Option<&'a [u8]> {

@@ -9,9 +9,13 @@
 //! from a wrong key. An earlier release reads `{"format":2}` from an encrypted file, and so asks for a newer release instead of reporting
 //! damage and advising a new backup in plaintext.
 
-use kvorum_protocol::ContentHash;
+use std::io::Cursor;
 
-use crate::copy::backup::encryption::{MasterKey, OVERHEAD_BYTES};
+use kvorum_protocol::ContentHash;
+use zstd::bulk::Compressor;
+use zstd::zstd_safe::compress_bound;
+
+use crate::copy::backup::encryption::{MasterKey, SALT_BYTES, TAG_BYTES};
 use crate::copy::planted::Planted;
 
 /// No file is larger when it is decompressed.
@@ -39,18 +43,23 @@ pub(super) enum UnpackError {
 
 /// Compresses the content of the file at `path`, and encrypts it if there is a key.
 pub(super) fn pack(content: &[u8], path: &str, key: Option<&MasterKey>) -> Vec<u8> {
-    let compressed = zstd::bulk::compress(content, 1).expect("the buffer is large enough");
-    let mut packed = match key {
-        None => compressed,
-        Some(key) => {
-            let length = compressed.len() + OVERHEAD_BYTES;
-            let mut packed = Vec::with_capacity(header().len() + 4 + length + CHECKSUM_BYTES);
-            packed.extend_from_slice(header());
-            packed.extend(u32::try_from(length).expect("a file is below 4 GiB").to_le_bytes());
-            key.encrypt(path, &compressed, &mut packed);
-            packed
-        }
-    };
+    // One buffer serves all steps, because a part has many megabytes.
+    let salt_at = header().len() + size_of::<u32>();
+    let frame_at = if key.is_some() { salt_at + SALT_BYTES } else { 0 };
+    let most_bytes = frame_at + compress_bound(content.len()) + TAG_BYTES + CHECKSUM_BYTES;
+    let mut packed = Vec::with_capacity(most_bytes);
+    packed.resize(frame_at, 0);
+    let mut frame = Cursor::new(&mut packed);
+    frame.set_position(frame_at as u64);
+    let compressed =
+        Compressor::new(1).and_then(|mut it| it.compress_to_buffer(content, &mut frame));
+    compressed.expect("the buffer is large enough");
+    if let Some(key) = key {
+        let tag = key.encrypt(path, &mut packed[salt_at..]);
+        packed.extend_from_slice(tag.as_ref());
+        let length = u32::try_from(packed.len() - salt_at).expect("a file is below 4 GiB");
+        packed[..salt_at].copy_from_slice(&[header(), &length.to_le_bytes()].concat());
+    }
     let hash = ContentHash::of_piece(&packed);
     packed.extend(CHECKSUM_HEADER.into_iter().chain(hash.0));
     packed
