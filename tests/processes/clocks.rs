@@ -152,11 +152,14 @@ fn a_token_is_not_refused_for_good_while_most_known_clocks_are_fast() {
     }
     let endpoint = format!("tls://{}", site.endpoint("n3"));
     let get = ["get", "k", "--endpoint", &endpoint, "--token-file", "token"];
-    until("the node cannot tell whether the token has expired", || {
-        let ran = site.kv(&get);
-        assert_ne!(ran.code, Some(5));
-        ran.stderr.contains("too few clocks").then_some(())
-    });
+    // Until n1 and n2 have heard the clock of n3, they know only fast ones, and call the token expired.
+    for name in ["n1", "n2", "n3"] {
+        let endpoint = format!("tls://{}", site.endpoint(name));
+        until("the node cannot tell whether the token has expired", || {
+            let ran = site.kv(&["get", "k", "--endpoint", &endpoint, "--token-file", "token"]);
+            ran.stderr.contains("too few clocks").then(|| assert_ne!(ran.code, Some(5)))
+        });
+    }
     site.start_node("n4");
     site.start_node("n5");
     until("the token is valid", || (site.kv(&get).code == Some(0)).then_some(()));

@@ -47,9 +47,12 @@ fn any_address_leads_to_the_cluster_and_its_members_are_remembered() {
     let later = format!("members = [\"{}@{first}\", ", "7".repeat(32));
     let saved = fs::read_to_string(&path).expect("saved").replace("members = [", &later);
     assert!(saved.contains(&later), "{saved}");
-    fs::write(&path, &saved).expect("written");
-    assert_eq!(site.patiently(&["get", "k", "-r", "1"]).text(), "v");
-    assert_eq!(fs::read_to_string(&path).expect("saved"), saved);
+    // The status shows a silent node as down before the failure detector of n3 does.
+    until("the members stay", || {
+        fs::write(&path, &saved).expect("written");
+        assert_eq!(site.patiently(&["get", "k", "-r", "1"]).text(), "v");
+        (fs::read_to_string(&path).expect("saved") == saved).then_some(())
+    });
 }
 
 #[test]
