@@ -3,7 +3,7 @@
 import asyncio
 import contextlib
 import socket
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from typing import Any
 
 import frames
@@ -108,7 +108,7 @@ class _Waiters:
     async def _begin(self) -> None:
         client, key, seen = self._client, self._key, self._trial.network.seen
         await self._trial.operator.bucket("registers").put(key, b"another holder", if_revision=0)
-        starts = [
+        starts: list[Callable[[], Awaitable[Json]]] = [
             lambda: client.call("watch", bucket="default", prefix=key, events=1),
             lambda: client.call("acquire", bucket="registers", key=key, ttl_ms=60_000, wait=True),
         ]
