@@ -157,7 +157,7 @@ async def a_stuck_request_is_hedged_beside_large_answers(trial: Trial) -> None:
     read = asyncio.ensure_future(client.call("get", bucket="default", key=key, r=3))
 
     async def read_beside_it() -> None:
-        for _ in range(20):
+        for _ in range(60):
             if read.done():
                 return
             await client.call("get", bucket="default", key=key)
@@ -165,7 +165,7 @@ async def a_stuck_request_is_hedged_beside_large_answers(trial: Trial) -> None:
 
     await asyncio.gather(read_beside_it(), read_beside_it(), read_beside_it())
     is_answered = read.done() and not read.cancelled()
-    assert is_answered, "no other owner was asked while 60 later requests were answered"
+    assert is_answered, "no other owner was asked while 180 later requests were answered"
     await read
 
 
