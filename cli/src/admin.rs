@@ -4,6 +4,7 @@ pub(crate) mod auth;
 pub(crate) mod bucket;
 pub(crate) mod cert;
 pub(crate) mod create;
+pub(crate) mod encryption;
 pub(crate) mod init;
 pub(crate) mod invite;
 mod logging;

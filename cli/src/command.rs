@@ -7,7 +7,7 @@ use clap::error::ErrorKind;
 use clap::{Args, CommandFactory, FromArgMatches, Parser, Subcommand};
 use clap_complete::{Shell, generate};
 
-use crate::admin::{auth, bucket, cert, init, invite, node, rebalance, s3};
+use crate::admin::{auth, bucket, cert, encryption, init, invite, node, rebalance, s3};
 use crate::copy::{backup, mirror};
 use crate::copy::{export, import};
 use crate::inspect::{diag, hints, repair, ring, stats, status, tasks, tombstones, top, why};
@@ -163,7 +163,7 @@ pub(crate) enum Verb {
     /// List keys in order (also: list)
     #[command(alias = "list", after_help = ls::LIST_EXAMPLES)]
     Ls(ls::ListArguments),
-    /// List and remove the versions of keys (in a bucket with --versioning)
+    /// List, lock and remove the versions of keys (in a bucket with --versioning)
     #[command(subcommand)]
     Versions(versions::VersionsVerb),
     /// Run a command while holding a lock
@@ -232,7 +232,7 @@ pub(crate) enum Verb {
     /// Synchronise the replicas of a key, partition or node
     #[command(subcommand)]
     Repair(repair::RepairVerb),
-    /// Create, change, show and delete buckets
+    /// Create, change, show and delete buckets, and limit their usage
     #[command(subcommand)]
     Bucket(bucket::BucketVerb),
     /// Create, list and revoke access tokens and S3 keys
@@ -297,6 +297,9 @@ fn run(verb: Verb, output: Output) -> Outcome<ExitCode> {
         Verb::Cluster(init::ClusterVerb::Init(options)) => init::run(&options, output),
         Verb::Cluster(init::ClusterVerb::Change(verb)) => wait(rebalance::run(verb, output)),
         Verb::Cluster(init::ClusterVerb::Invite(options)) => wait(invite::run(&options, output)),
+        Verb::Cluster(init::ClusterVerb::RequireEncryption(options)) => {
+            wait(encryption::require(&options, output))
+        }
         Verb::Node(verb) => node::run_verb(&verb, output),
         Verb::S3(options) => s3::run(&options, output),
         Verb::Versions(verb) => wait(versions::run(verb, output)),

@@ -15,5 +15,6 @@ pub(crate) mod read_ahead;
 pub(crate) mod stat;
 pub(crate) mod transfer;
 pub(crate) mod uploads;
+mod version_locks;
 pub(crate) mod versions;
 pub(crate) mod watch;

@@ -9,6 +9,7 @@ pub(crate) mod machines;
 pub(crate) mod metrics;
 pub(crate) mod progress;
 pub(crate) mod quorums;
+pub(crate) mod quotas;
 pub(crate) mod refusal;
 #[cfg(test)]
 pub(crate) mod sample;

@@ -9,6 +9,7 @@ pub(crate) mod output;
 pub(crate) mod progress;
 pub(crate) mod question;
 pub(crate) mod remark_queue;
+pub(crate) mod retention;
 pub(crate) mod signals;
 pub(crate) mod standard_streams;
 

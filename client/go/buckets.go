@@ -4,7 +4,6 @@ import (
 	"cmp"
 	"context"
 	"fmt"
-	"math"
 	"regexp"
 	"time"
 
@@ -58,6 +57,10 @@ type BucketSettings struct {
 	TTL time.Duration
 	// Versioning keeps the old versions of each key. It needs [RuleConsensus].
 	Versioning bool
+	// ObjectLock allows retentions and legal holds. It needs Versioning, and cannot be turned off.
+	ObjectLock bool
+	// DefaultRetention needs ObjectLock.
+	DefaultRetention DefaultRetention
 }
 
 // classes has the replication class for each replication factor.
@@ -126,16 +129,19 @@ func (s BucketSettings) encode() (encoded wire.Settings, err error) {
 	if s.Versioning {
 		encoded.State = &wire.State{Versioning: wire.VersioningEnabled}
 	}
-	return encoded, nil
+	encoded.Lock, err = s.encodeLock()
+	return encoded, err
 }
 
 func decodeSettings(told *wire.Settings) BucketSettings {
 	return BucketSettings{
-		Rule:       Rule(told.Rule),
-		N:          cmp.Or(int(told.Class), 3),
-		R:          int(told.R.Value),
-		W:          int(told.W.Value),
-		TTL:        time.Duration(min(told.TTLMs.Value, uint64(math.MaxInt64/time.Millisecond))) * time.Millisecond,
-		Versioning: told.State != nil && told.State.Versioning == wire.VersioningEnabled,
+		Rule:             Rule(told.Rule),
+		N:                cmp.Or(int(told.Class), 3),
+		R:                int(told.R.Value),
+		W:                int(told.W.Value),
+		TTL:              durationOf(told.TTLMs.Value),
+		Versioning:       told.State != nil && told.State.Versioning == wire.VersioningEnabled,
+		ObjectLock:       told.Lock != nil,
+		DefaultRetention: decodeDefaultRetention(told.Lock),
 	}
 }

@@ -63,6 +63,10 @@ const (
 	ErrTooManyVersions Code = 38
 	// ErrNeedsUpload says that the key's record has no room for an item of a batch.
 	ErrNeedsUpload Code = 39
+	// ErrLocked says that the version has a legal hold or a running retention.
+	ErrLocked Code = 46
+	// ErrQuotaExceeded says that the bucket is at its quota. Deletes still work.
+	ErrQuotaExceeded Code = 47
 )
 
 var codeTexts = map[Code]string{
@@ -106,6 +110,8 @@ var codeTexts = map[Code]string{
 	38: "the key is at its limit of versions: remove old ones first",
 	39: "the key's versions fill its record: store this value with a single put",
 	45: "the bucket's settings have changed since they were read",
+	46: "the version is protected by Object Lock",
+	47: "the bucket's quota is used up: delete values, or have the operator raise it",
 }
 
 func (c Code) Error() string {

@@ -31,6 +31,11 @@ var argumentTexts = map[wire.Argument]string{
 	wire.ArgumentOperationTime:     "use an id from NewOperationID, and check that this machine's clock is not over a minute fast",
 	wire.ArgumentMajority:          "a consensus bucket needs an N of 3 or more, and always uses a majority: leave out R and W",
 	wire.ArgumentVersioning:        "versions need a bucket with the rule consensus",
+	wire.ArgumentNoObjectLock:      "a retention or a legal hold needs a value in a bucket with ObjectLock",
+	wire.ArgumentObjectLock:        "a bucket with ObjectLock needs Versioning, and has no TTL",
+	wire.ArgumentRetention:         "a retention lasts at most 10 years in compliance mode, and 1,000 in governance mode",
+	wire.ArgumentLockedExpiry:      "a locked version cannot have a time to live",
+	wire.ArgumentUnfinishedUpgrade: "the operator must first run kv cluster upgrade finish",
 }
 
 // ruleWrites says how the keys under each rule are written.
@@ -147,7 +152,7 @@ func explainNeeded(needed wire.Needed) string {
 		return ""
 	}
 	var names []string
-	for bit, name := range []string{"read", "write", "admin"} {
+	for bit, name := range []string{"read", "write", "admin", "unlock"} {
 		if rights.Rights&(1<<bit) != 0 {
 			names = append(names, name)
 		}

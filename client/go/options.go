@@ -33,7 +33,7 @@ const (
 	forUpdate
 	forList
 	forVersions
-	forDeleteVersion
+	forEditVersion
 	forLease
 
 	forReads  = forGet | forOpen | forMerge
@@ -53,6 +53,9 @@ type settings struct {
 	expiresAtMs wire.Optional[uint64]
 	contentType wire.Optional[string]
 	tags        []wire.Tag
+	lock        wire.Lock
+
+	bypassesGovernance bool
 
 	allowsLarge bool
 	start       int64
@@ -91,11 +94,14 @@ func (s *settings) ttlMs() wire.Optional[uint64] {
 	return wire.Optional[uint64]{Value: ttlMs(s.ttl.Value), IsSet: s.ttl.IsSet}
 }
 
-func (s *settings) about() wire.About {
-	if !s.contentType.IsSet && len(s.tags) == 0 {
-		return wire.About{}
+func (s *settings) about() (about wire.About) {
+	if s.contentType.IsSet || len(s.tags) > 0 {
+		about.Description = &wire.Description{ContentType: s.contentType, Tags: s.tags}
 	}
-	return wire.About{Description: &wire.Description{ContentType: s.contentType, Tags: s.tags}}
+	if s.lock != (wire.Lock{}) {
+		about.Lock = new(s.lock)
+	}
+	return about
 }
 
 // set makes an option that cannot be wrong.
@@ -154,7 +160,7 @@ func WithOperation(id OperationID) Option { return withID("WithOperation", id, f
 func WithRetry(id OperationID) Option { return withID("WithRetry", id, true) }
 
 func withID(name string, id OperationID, isRetry bool) Option {
-	return Option{name, forWrites | forDeleteVersion, func(s *settings) error {
+	return Option{name, forWrites | forEditVersion, func(s *settings) error {
 		if s.request.Operation, s.request.Retry = id, s.request.Retry || isRetry; id == (OperationID{}) {
 			return invalid("the operation id is zero: use that of an error, or one from NewOperationID")
 		}

@@ -24,6 +24,9 @@ type Value struct {
 	Written, Expires time.Time
 	ContentType      string
 	Tags             map[string]string
+	// Retention and LegalHold protect a version in a bucket with Object Lock. The retention may have ended.
+	Retention Retention
+	LegalHold bool
 
 	large *transfer.Large
 	// exists tells an empty value from a delete marker or the zero Value.
@@ -136,6 +139,12 @@ func newValue(bucket, key string, told *wire.Value) Value {
 		value.Size = value.large.Size()
 	} else if told.LeftOut.IsSet {
 		value.Size = int64(min(told.LeftOut.Value, math.MaxInt64))
+	}
+	if lock := told.About.Lock; lock != nil {
+		value.LegalHold = lock.Hold
+		if lock.Retention != nil {
+			value.Retention = Retention{RetentionMode(lock.Retention.Mode), timeOf(wire.Some(lock.Retention.UntilMs))}
+		}
 	}
 	if description := told.About.Description; description != nil {
 		value.ContentType, value.Tags = description.ContentType.Value, make(map[string]string, len(description.Tags))

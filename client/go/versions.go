@@ -66,10 +66,24 @@ func (b *Bucket) getVersions(
 
 // DeleteVersion permanently removes a version or a delete marker. If it is the newest, the one before it becomes current.
 func (b *Bucket) DeleteVersion(ctx context.Context, key string, revision uint64, options ...Option) error {
-	s, err := b.prepare(forDeleteVersion, key, options)
-	request := &wire.EditVersionRequest{Bucket: b.name, Key: key, Revision: revision, Edit: wire.VersionEditRemove, Options: s.request}
+	return b.editVersion(ctx, "delete a version of", key, revision, options, func(s *settings) (wire.VersionEdit, error) {
+		if s.bypassesGovernance {
+			return wire.VersionEditRemoveBypassing, nil
+		}
+		return wire.VersionEditRemove, nil
+	})
+}
+
+func (b *Bucket) editVersion(
+	ctx context.Context, op, key string, revision uint64, options []Option, editOf func(*settings) (wire.VersionEdit, error),
+) error {
+	s, err := b.prepare(forEditVersion, key, options)
+	request := &wire.EditVersionRequest{Bucket: b.name, Key: key, Revision: revision, Options: s.request}
+	if err == nil {
+		request.Edit, err = editOf(&s)
+	}
 	if err == nil {
 		_, err = b.do[*wire.PutResponse](ctx, request, &s)
 	}
-	return b.writeError("delete a version of", key, &request.Options, err)
+	return b.writeError(op, key, &request.Options, err)
 }

@@ -12,7 +12,7 @@ use std::ops::RangeInclusive;
 
 use kvorum_protocol::message::{
     AccessRefusal, BatchGet, BatchGetState, CatalogList, ListVersions, Needed, OwnerCause, Repair,
-    RepairTarget,
+    RepairTarget, UsageAsk,
 };
 use kvorum_protocol::{
     ACL_TAG, BucketName, Grant, Request, RequestError, Rights, ShownToken, TokenId, VersionEdit,
@@ -138,9 +138,9 @@ impl AccessTokens {
             Need::Any(bucket) => (scope.sees(grants, &bucket.plain()), bucket, Rights::READ),
             Need::Rights(bucket, needed) => {
                 let plain = bucket.plain();
-                // That bucket holds the ACLs and lifecycle rules of the others.
+                // That bucket holds the policies, ACLs and lifecycle rules of the others.
                 let configures = needed.contains(Rights::WRITE) && plain.is_s3_state();
-                let needed = if configures { needed | Rights::ADMIN } else { needed };
+                let needed = if configures { needed | Rights::ALL } else { needed };
                 let allows = |key: &[u8]| scope.rights_at(grants, &plain, key).contains(needed);
                 (allows(b"") || all_keys(request, allows), bucket, needed)
             }
@@ -301,6 +301,9 @@ fn need(request: &Request) -> Need<'_> {
         Request::EditVersion(edit) if sets_acl(&edit.edit) => {
             Need::Rights(&edit.bucket, Rights::READ | Rights::WRITE)
         }
+        Request::EditVersion(edit) if edit.edit.unlocks() => {
+            Need::Rights(&edit.bucket, Rights::WRITE | Rights::UNLOCK)
+        }
         Request::EditVersion(edit) => Need::Rights(&edit.bucket, Rights::WRITE),
         Request::BucketDelete(it) => Need::Rights(&it.name, Rights::ADMIN),
         Request::GatewayTokens(_) => Need::Gateway,
@@ -308,7 +311,10 @@ fn need(request: &Request) -> Need<'_> {
         Request::LocalList { list: CatalogList::Tokens } => Need::Operator,
         Request::LocalList { list: CatalogList::GatewayTokens } => Need::Gateway,
         Request::BucketShow(show) => Need::Any(&show.name),
+        Request::Usage(UsageAsk { bucket: Some(name), .. }) => Need::Any(name),
+        Request::QuotaSet(_) => Need::Operator,
         // Bucket listings are filtered by `sees`.
+        Request::Usage(_) => Need::Validity,
         Request::BucketList(_) | Request::Topology(_) | Request::Status(_) => Need::Validity,
         Request::Repair(Repair { target: RepairTarget::Key { bucket, .. }, .. }) => {
             Need::Rights(bucket, Rights::WRITE)

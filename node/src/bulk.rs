@@ -18,6 +18,7 @@ mod placement;
 mod request;
 mod task;
 mod tolerance;
+mod upload_bytes;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -28,7 +29,7 @@ use kvorum_protocol::message::{
     Repair, RepairTarget, Request, RequestError, Response, ValueCount,
 };
 use kvorum_protocol::version::ArchiveId;
-use kvorum_protocol::{Actor, PartPlace, RecordKey, limits as bounds};
+use kvorum_protocol::{Actor, BucketName, PartPlace, RecordKey, limits as bounds};
 use kvorum_ring::{KeyHash, NodeId, PartitionId};
 use kvorum_store::clock::NS_PER_MS;
 use kvorum_store::limits::{SCRUB_BYTES_PER_S, SCRUB_EVERY_MS};
@@ -53,6 +54,7 @@ use crate::bulk::request::discard::Discard;
 use crate::bulk::request::location_cache::LocationCache;
 use crate::bulk::request::parts::{FindParts, Wanted};
 use crate::bulk::request::read::ReadRange;
+use crate::bulk::request::unfinished::IfUnfinished;
 use crate::bulk::request::write::{SealAll, StorePiece};
 use crate::bulk::task::{Holders, Outcome, Progress, Question, Task, Turn, UNAWAITED, is_current};
 use crate::engine::planted::Planted;
@@ -189,7 +191,6 @@ pub enum BulkInput {
 
 /// An action that the caller has to carry out.
 #[derive(Clone, Debug)]
-#[expect(clippy::large_enum_variant, reason = "a box would allocate for every response")]
 pub enum BulkEffect {
     /// Answer a client.
     Reply {
@@ -222,6 +223,8 @@ pub enum BulkEffect {
     FullSync(u64),
     /// Report this node's fragment counts to the engine: once it is ready, and whenever they change.
     Fragments(FragmentCount),
+    /// Report the bytes of open uploads to the engine, whenever they change.
+    UploadBytes(BTreeMap<BucketName, u64>),
     /// Send to a peer on the bulk connection.
     Send {
         /// The peer.
@@ -407,6 +410,7 @@ impl Bulk {
         holder.expect_moves();
         holder.begin_check();
         holder.set_leaving(is_leaving(&view, me));
+        holder.upload_bytes_mut().follow_view(&view);
         let mut bulk = Bulk {
             me,
             options,
@@ -645,6 +649,9 @@ impl Bulk {
         self.check_for_hung_disk(now);
         self.advance_startup(now);
         self.report_count();
+        if let Some(bytes) = self.holder.upload_bytes_mut().take_changed() {
+            self.effects.push_back(BulkEffect::UploadBytes(bytes));
+        }
     }
 
     /// A hung disk returns no error, so the peers would keep placing fragments on it. They are warned for as long as it hangs.
@@ -740,6 +747,7 @@ impl Bulk {
         let mut classes = view.layout().classes().map(|class| class.id());
         let asks_more = classes.any(|it| !policy(&view, it).follows_from(&policy(&before, it)));
         self.holder.follow_epoch(&view.epoch);
+        self.holder.upload_bytes_mut().follow_view(&view);
         if self.startup.follow_view(&before, &view) {
             self.holder.begin_check();
         }
@@ -968,7 +976,9 @@ impl Bulk {
             Request::SealPart(seal) => {
                 let key = self.view.record_key(&seal.bucket, &seal.key)?;
                 self.check_seal(&seal.place, seal.length)?;
-                (Box::new(SealAll::new(&key, seal, self.policy(&key))), 0)
+                let sealed = (seal.upload, Some(seal.place.id));
+                let task = Box::new(SealAll::new(&key, seal, self.policy(&key)));
+                (Box::new(IfUnfinished::new(key, sealed, task)), 0)
             }
             Request::UploadedParts(upload) => {
                 let key = self.view.record_key(&upload.bucket, &upload.key)?;
@@ -977,7 +987,8 @@ impl Bulk {
             Request::TakeParts(take) => {
                 let key = self.view.record_key(&take.bucket, &take.key)?;
                 let from = UploadName { key: key.key_hash(), upload: take.from };
-                (Box::new(FindParts::new(key, take.upload, Wanted::Take(from))), 0)
+                let task = Box::new(FindParts::new(key.clone(), take.upload, Wanted::Take(from)));
+                (Box::new(IfUnfinished::new(key, (take.upload, None), task)), 0)
             }
             Request::FinishUpload(finish) => {
                 let key = self.view.record_key(&finish.bucket, &finish.key)?;

@@ -19,7 +19,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use kvorum_protocol::codec::{DecodeError, Reader, Wire, Writer};
-use kvorum_protocol::message::BucketRevision;
+use kvorum_protocol::message::{BucketRevision, Quota};
 use kvorum_protocol::{BucketName, BucketSettings, MergeRule, TokenId, wire_enum, wire_struct};
 use kvorum_ring::ClassId;
 
@@ -85,6 +85,8 @@ pub struct Catalog {
     pub has_forgotten_s3_key: bool,
     /// The buckets that have or once had W = 1. A node that is cut off may still acknowledge their writes alone.
     pub(crate) single_copy_buckets: Arc<BTreeSet<BucketName>>,
+    /// The quotas of deleted buckets, by their plain names. Otherwise a team could shed its quota by creating its bucket again.
+    former_quotas: Arc<BTreeMap<BucketName, Quota>>,
     recent: RecentEdits,
 }
 
@@ -222,6 +224,7 @@ impl Catalog {
             floor: 0,
             token_horizon_ms: None,
             has_forgotten_s3_key: false,
+            former_quotas: Arc::default(),
             recent: RecentEdits::default(),
         }
     }
@@ -233,13 +236,20 @@ impl Catalog {
                     let created_ms = settings.state.unwrap_or_default().created_ms;
                     self.created_ms = self.created_ms.max(created_ms);
                     Arc::make_mut(&mut self.buckets).insert(name.clone(), settings.clone());
+                    if self.former_quotas.contains_key(&*name.plain()) {
+                        Arc::make_mut(&mut self.former_quotas).remove(&*name.plain());
+                    }
                     if writes_single_copy(settings) {
                         Arc::make_mut(&mut self.single_copy_buckets).insert(name.clone());
                     }
                 }
                 Change::RemoveBucket { name, floor } => {
                     self.floor = self.floor.max(*floor);
-                    Arc::make_mut(&mut self.buckets).remove(name);
+                    let removed = Arc::make_mut(&mut self.buckets).remove(name);
+                    if let Some(quota) = removed.and_then(|settings| settings.quota) {
+                        Arc::make_mut(&mut self.former_quotas)
+                            .insert(name.plain().detached(), quota);
+                    }
                     Arc::make_mut(&mut self.single_copy_buckets).remove(name);
                 }
                 Change::SetToken { id, entry } => {
@@ -359,6 +369,7 @@ wire_struct! {
         token_horizon_ms: Option<u64>,
         has_forgotten_s3_key: bool,
         single_copy_buckets: Vec<BucketName> = Vec::new(),
+        former_quotas: Vec<(BucketName, Quota)> = Vec::new(),
     }
 }
 
@@ -375,6 +386,7 @@ impl Wire for Catalog {
             token_horizon_ms: self.token_horizon_ms,
             has_forgotten_s3_key: self.has_forgotten_s3_key,
             single_copy_buckets: self.single_copy_buckets.iter().cloned().collect(),
+            former_quotas: BTreeMap::clone(&self.former_quotas).into_iter().collect(),
         };
         encoded.write(writer);
     }
@@ -399,6 +411,9 @@ impl Wire for Catalog {
             has_forgotten_s3_key: encoded.has_forgotten_s3_key,
             single_copy_buckets: Arc::new(
                 encoded.single_copy_buckets.iter().map(BucketName::detached).collect(),
+            ),
+            former_quotas: Arc::new(
+                encoded.former_quotas.iter().map(|(name, it)| (name.detached(), *it)).collect(),
             ),
             recent: RecentEdits::default(),
         })

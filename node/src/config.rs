@@ -11,6 +11,7 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
 use kvorum_gossip::facts::NodeAddresses;
+use kvorum_protocol::message::{DiskEncryption, Features};
 use kvorum_protocol::text;
 use kvorum_ring::{NodeId, PartitionCount, Weight, Zone};
 
@@ -127,6 +128,8 @@ pub struct StoreConfig {
     pub scrub_days: u64,
     /// The rate in MiB per second below which background work is never throttled.
     pub background_floor_mib_per_s: u64,
+    /// What encrypts the node's disks, if anything does.
+    pub encryption: Option<DiskEncryption>,
 }
 
 /// What a node reports on standard error.
@@ -186,6 +189,14 @@ impl Config {
         render::render(self)
     }
 
+    /// The features that this node announces to its peers.
+    pub fn features(&self) -> Features {
+        match self.store.encryption {
+            Some(_) => Features::KNOWN | Features::ENCRYPTED_DISKS,
+            None => Features::KNOWN,
+        }
+    }
+
     /// This node among the cluster's members.
     pub fn me(&self) -> &MemberConfig {
         let me = self.cluster.members.iter().find(|member| member.id == self.node.id);
@@ -220,6 +231,7 @@ impl Default for StoreConfig {
             scrub_mib_per_s: 4,
             scrub_days: 7,
             background_floor_mib_per_s: (STEPS_LEAST_PER_S * STEP_BYTES) >> 20,
+            encryption: None,
         }
     }
 }

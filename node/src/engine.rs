@@ -15,6 +15,7 @@
 //! | `gc` | garbage collection of tombstones, uploads and archived contents |
 //! | `epochs` | agrees on layout changes by Paxos |
 //! | `catalog` | changes buckets and tokens by the same Paxos |
+//! | `usage` | adds up the usage of buckets, and enforces their quotas |
 //! | `cluster` | preference lists, quorums, and the health and clocks of peers |
 //! | `kernel` | runs the machines and throttles background work |
 //!
@@ -33,6 +34,7 @@ pub mod planted;
 mod replica;
 mod request;
 mod sync;
+mod usage;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -51,6 +53,7 @@ pub(crate) use kernel::pace;
 pub use kernel::pace::{PaceOptions, Reading, TaskFigures};
 pub use kernel::stats::{EngineStats, PeerStats};
 pub use options::{EngineOptions, Shrink};
+pub use usage::UsageTable;
 
 use crate::catalog::intent::bucket_closed;
 use crate::engine::catalog::CatalogWork;
@@ -77,6 +80,7 @@ use crate::engine::sync::corruption_repair::DamagedRecords;
 use crate::engine::sync::full_sync::FullSync;
 use crate::engine::sync::rebalance::Rebalancing;
 use crate::engine::sync::rebuild::Rebuild;
+use crate::engine::usage::Usages;
 use crate::epoch::Kept;
 use crate::limits;
 use crate::peer_message::{PeerFrame, PeerMessage, ReplicaRefusal, ReplicateOutcome};
@@ -123,6 +127,7 @@ pub struct Engine {
     abandoned: Abandoned,
     archive_gc: ArchiveGc,
     write_queues: WriteQueues,
+    usages: Usages,
     settle_queue: SettleQueue,
     events: Events,
     /// Injects planted bugs into inputs and effects.
@@ -164,6 +169,7 @@ impl Engine {
             abandoned: Abandoned::new(options.abandoned_every_ms),
             archive_gc: ArchiveGc::default(),
             write_queues: WriteQueues::default(),
+            usages: Usages::new(options.usage_every_ms),
             settle_queue: SettleQueue::default(),
             events: Events::new(options.events),
             edge: Edge::new(options.planted),
@@ -219,6 +225,7 @@ impl Engine {
                 self.peers.all_up(),
             ),
             Input::View(view) => self.set_view(now, view),
+            Input::UploadBytes(bytes) => self.usages.set_upload_bytes(bytes),
             Input::Kept => self.handle_persisted(now),
             Input::Fragments { since, to_move, held } => {
                 self.epochs.note_fragments(since, FragmentsLeft { held, to_move });
@@ -245,6 +252,7 @@ impl Engine {
             self.start_archive_gc(now);
             self.start_rebalancing(now);
             self.start_change_check(now);
+            self.start_usage_collection(now);
         }
         self.notify_parents(now);
         while self.advance_catalog_work(now) {
@@ -275,6 +283,7 @@ impl Engine {
         }
         self.catalog.schedule_check(now);
         self.peers.on_peer_up(node);
+        self.note_connections(now);
         self.clocks.on_peer_up(now, node);
         self.events.on_peer_up(now, node);
         if !Planted::NotResumed.is_armed(self.options.planted) {
@@ -287,6 +296,7 @@ impl Engine {
 
     fn on_peer_down(&mut self, now: Now, node: NodeId) {
         self.peers.on_peer_down(node);
+        self.note_connections(now);
         self.clocks.on_peer_down(node);
         self.events.on_peer_down(now, node);
         self.rebuild.on_peer_down(node);
@@ -319,6 +329,7 @@ impl Engine {
             self.tombstone_gc.next_ns(),
             self.abandoned.next_ns(),
             self.archive_gc.next_ns(),
+            self.usages.next_ns(),
             upkeep_ns,
         ];
         let changing = [self.epochs.next_ns(), self.rebalancing.next_ns(), self.catalog.next_ns()];
@@ -333,11 +344,15 @@ impl Engine {
     fn begin(&mut self, now: Now, origin: Origin, arrival: Arrival) {
         let (foreground, retried) =
             (Foreground::of_request(&arrival.request), arrival.request.retried());
+        let is_from_client = matches!(origin, Origin::Client { .. });
+        let mut room = self.request_room();
+        if is_from_client && room.is_ok() {
+            room = self.admit_to_quota(&arrival.request);
+        }
         let (me, view, peers, clocks) = (self.me, &self.view, &self.peers, &self.clocks);
         let may_be_outdated = view.epoch.number == 0 && self.rebuild.awaits_first_answer();
         let planted = self.options.planted;
         let was_full = self.anti_entropy.is_behind_any();
-        let is_from_client = matches!(origin, Origin::Client { .. });
         let context = RequestContext {
             now,
             me,
@@ -350,12 +365,18 @@ impl Engine {
             is_from_client,
             planted,
         };
-        match self.request_room().and_then(|()| context.admit(arrival)) {
+        match room.and_then(|()| context.admit(arrival)) {
             Ok(machine) => {
                 self.start_measured(now, machine, Some(origin), (Kind::Request, foreground));
             }
             Err(error) => {
                 let error = match retried {
+                    Some(_)
+                        if matches!(error, RequestError::QuotaExceeded { .. })
+                            && Planted::QuotaDeniesRetry.is_armed(planted) =>
+                    {
+                        error
+                    }
                     Some(operation) => error.of_retry(operation),
                     None => error,
                 };
@@ -519,6 +540,7 @@ impl Engine {
             undecided: Guarded::new(&mut self.undecided),
             archive_gc: Guarded::new(&mut self.archive_gc),
             write_queues: Guarded::new(&mut self.write_queues),
+            usages: Guarded::new(&mut self.usages),
             events: Guarded::new(&mut self.events),
             response: None,
             outcome: None,
@@ -602,6 +624,9 @@ impl Engine {
             | PeerMessage::Edits { .. }
             | PeerMessage::Propose { .. }
             | PeerMessage::AskDuty => self.handle_epoch_message(now, (from, token), message),
+            PeerMessage::AskUsage { .. } | PeerMessage::UsageTotals { .. } => {
+                self.handle_usage_message(now, (from, token), message);
+            }
             PeerMessage::Prune { key } => self.tombstone_gc.prune(key),
             PeerMessage::AskClock => {
                 let wall_ms = self.clocks.own_wall_ms(now);
@@ -626,6 +651,7 @@ impl Engine {
             | PeerMessage::Confirmed { .. }
             | PeerMessage::Floor { .. }
             | PeerMessage::Stalled
+            | PeerMessage::Usage { .. }
             | PeerMessage::Scanned { .. } => {
                 self.turn(now, Token(token), |machine, turn| machine.on_reply(turn, from, message));
             }

@@ -11,7 +11,7 @@
 //! members, and no node serves a request from an earlier epoch than its own.
 //!
 //! Some steps wait for no member and do not reset migration progress: recording that a member is lost or has left, recording a member's new
-//! store, adding a replication factor to the layout, allowing `consensus` buckets, and starting the catalog.
+//! store, adding a replication factor to the layout, allowing `consensus` buckets, starting the catalog, and requiring encryption.
 //!
 //! This module defines the values. The engine chooses epochs and acts on them (`engine/epochs/`).
 
@@ -23,7 +23,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use kvorum_protocol::codec::{DecodeError, Reader, Wire, Writer};
-use kvorum_protocol::message::ChangePhase;
+use kvorum_protocol::message::{ChangePhase, Features};
 use kvorum_ring::{ClassId, Layout, LayoutInput, NodeId};
 
 pub use found::{EpochFileState, StoreIds};
@@ -58,6 +58,8 @@ pub struct Epoch {
     /// The nodes in `gone` that handed all their data over, each with the [id of its disk](kvorum_protocol::message::NodeStatus::store) at
     /// that time. Backups and the mirror need it to tell a leave from a loss.
     pub departed: BTreeMap<NodeId, u64>,
+    /// Only nodes whose settings say that their disks are encrypted may be members.
+    pub requires_encryption: bool,
 }
 
 kvorum_protocol::wire_enum! {
@@ -105,6 +107,7 @@ impl Epoch {
             consensus: None,
             catalog: CatalogPhase::Absent,
             departed: BTreeMap::new(),
+            requires_encryption: false,
         }
     }
 
@@ -118,6 +121,11 @@ impl Epoch {
     /// The generation: the number of forced recoveries after the loss of a majority.
     pub fn lineage(&self) -> u64 {
         self.number >> GENERATION_SHIFT
+    }
+
+    /// The features without which a node is refused.
+    pub(crate) fn required_features(&self) -> Features {
+        if self.requires_encryption { Features::ENCRYPTED_DISKS } else { Features::NONE }
     }
 
     /// Whether no change is under way.
@@ -358,6 +366,7 @@ kvorum_protocol::wire_struct! {
         consensus: Option<u32> = None,
         catalog: CatalogPhase = CatalogPhase::Absent,
         departed: Vec<(NodeId, u64)> = Vec::new(),
+        requires_encryption: bool = false,
     }
 }
 
@@ -376,6 +385,7 @@ impl Wire for Epoch {
             consensus: self.consensus,
             catalog: self.catalog,
             departed: self.departed.iter().map(|(node, disk)| (*node, *disk)).collect(),
+            requires_encryption: self.requires_encryption,
         };
         encoded.write(writer);
     }
@@ -411,6 +421,7 @@ impl Wire for Epoch {
             consensus: encoded.consensus,
             catalog: encoded.catalog,
             departed: encoded.departed.into_iter().collect(),
+            requires_encryption: encoded.requires_encryption,
         })
     }
 }

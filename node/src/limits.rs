@@ -576,3 +576,21 @@ pub const ARCHIVE_RECHECK_MS: u64 = 5_000;
 
 /// The notices that wait for archive GC. The daily sweep finds the contents of further ones.
 pub const ARCHIVE_NOTICES: usize = 65_536;
+
+/// The interval at which the usage of buckets with a quota is collected. A bucket can overshoot its quota by the writes of this time.
+pub(crate) const USAGE_EVERY_MS: u64 = 1_000;
+
+/// The usage of all buckets is collected once in this many intervals. Only metrics need it.
+pub(crate) const ALL_USAGE_EVERY: u64 = 30;
+
+/// A node collects itself after this many intervals without totals, because the collector may be unable to reach it.
+pub(crate) const MISSED_USAGE_TOTALS: u64 = 3;
+
+/// How long a collector waits for a member's counters before it asks the other owners instead.
+pub(crate) const USAGE_PATIENCE_MS: u64 = 1_000;
+
+/// How long a collection may take: three rounds with a silent member each.
+pub(crate) const USAGE_DEADLINE_MS: u64 = 3 * USAGE_PATIENCE_MS;
+
+/// Members whose times of connection differ by less than this count as equally complete. Their answers are up to a round's time apart.
+pub(crate) const USAGE_ORDER_SLACK_MS: u64 = USAGE_PATIENCE_MS;

@@ -17,7 +17,7 @@ use kvorum_antientropy::{Answer, Question, Sum};
 use kvorum_protocol::codec::{DecodeError, Reader, Tagged, Wire, Writer};
 use kvorum_protocol::message::request::Request;
 use kvorum_protocol::message::response::Response;
-use kvorum_protocol::message::{Duty, Testimony, Way};
+use kvorum_protocol::message::{Duty, Testimony, Usage, Way};
 use kvorum_protocol::version::Floor;
 use kvorum_protocol::{
     BucketName, Dot, EncodedSet, Key, RecordKey, SetDigest, Upload, wire_enum, wire_struct,
@@ -375,6 +375,41 @@ wire_enum! {
         },
         /// The answer to [`PeerMessage::AskFloor`] from a node that would first have to save the frame's epoch or position, and cannot.
         87 = Stalled,
+        /// Report your counters of usage. Answered by [`PeerMessage::Usage`].
+        88 = AskUsage {
+            /// Echoed in the answer.
+            round: u32,
+            /// Each partition is reported by the first of these that owns it.
+            reporters: Vec<NodeId>,
+            /// Report all buckets, and not only those with a quota.
+            of_all: bool,
+        },
+        /// The answer to [`PeerMessage::AskUsage`].
+        89 = Usage {
+            /// As in the question.
+            round: u32,
+            /// The counters.
+            report: Box<UsageReport>,
+        },
+        /// The result of a collection. It has no answer.
+        90 = UsageTotals {
+            /// The buckets with a quota that are not empty.
+            totals: Vec<(BucketName, Usage)>,
+        },
+    }
+}
+
+wire_struct! {
+    /// A node's counters of usage.
+    pub struct UsageReport {
+        /// What each bucket holds in the node's share of the partitions, and the node's share of its open uploads.
+        pub buckets: Vec<(BucketName, Usage)>,
+        /// How many partitions of each class that share has.
+        pub partitions: Vec<(ClassId, u32)>,
+        /// False while the node is being rebuilt, or its index is.
+        pub is_whole: bool,
+        /// How long the node has reached a majority of the members.
+        pub connected_ms: u64,
     }
 }
 
@@ -555,6 +590,9 @@ impl PeerMessage {
             | PeerMessage::AskFloor { .. }
             | PeerMessage::Stalled
             | PeerMessage::Floor { .. } => false,
+            PeerMessage::AskUsage { .. }
+            | PeerMessage::Usage { .. }
+            | PeerMessage::UsageTotals { .. } => false,
         }
     }
 

@@ -43,6 +43,7 @@ fn config() -> Config {
         },
         paths: PathsConfig { log: "/data/a \"quoted\" place/log".into(), ..PathsConfig::default() },
         store: StoreConfig {
+            encryption: Some(kvorum_protocol::message::DiskEncryption::External),
             segment_mib: 8,
             table_mib: 4,
             index_mib: 512,
@@ -88,7 +89,7 @@ fn a_file_with_only_what_is_needed_has_the_defaults() {
                 "log =",
             ];
             let more = ["index", "segment", "table", "level", "format", "zone", "weight"];
-            let hints = ["bearing", "spare", "scrub", "background"];
+            let hints = ["bearing", "spare", "scrub", "background", "encryption"];
             !optional.iter().chain(&more).chain(&hints).any(|key| line.starts_with(key))
         })
         .map(|line| format!("{line}\n"))

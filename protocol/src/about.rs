@@ -1,9 +1,13 @@
-//! Value metadata: write time, content type and user-defined tags.
+//! Value metadata: write time, content type, user-defined tags and lock.
 //!
 //! Metadata is part of a version and does not affect merging. Copying a value preserves it. Tags whose names begin with `:` belong to the S3
 //! gateway, and describe exactly these bytes.
 
 use crate::limits;
+use crate::lock::Lock;
+
+/// The beginning of the tags in which the S3 gateway keeps an object's tags.
+pub const OBJECT_TAG_PREFIX: &str = ":tag:";
 
 /// The tag with which the S3 gateway marks an object that everyone may read.
 pub const ACL_TAG: &str = ":acl";
@@ -21,6 +25,8 @@ crate::wire_struct! {
         pub written_ms: Option<u64>,
         /// The content type and tags. Boxed, because few values have them.
         pub description: Option<Box<Description>>,
+        /// Its lock, in a bucket with Object Lock. Boxed likewise; use [`About::lock`] and [`About::with_lock`].
+        pub lock: Option<Box<Lock>> = None,
     }
 }
 
@@ -53,10 +59,23 @@ impl About {
         tags: impl IntoIterator<Item = (String, String)>,
     ) -> About {
         let said = Description { content_type, ..Description::of_tags(tags) };
-        About {
-            written_ms: None,
-            description: (said != Description::default()).then(|| said.into()),
-        }
+        let description = (said != Description::default()).then(|| said.into());
+        About { description, ..About::default() }
+    }
+
+    /// The value's lock; the default if it has none.
+    pub fn lock(&self) -> Lock {
+        self.lock.as_deref().copied().unwrap_or_default()
+    }
+
+    /// This metadata with another lock.
+    pub fn with_lock(self, lock: Lock) -> About {
+        About { lock: (lock != Lock::default()).then(|| Box::new(lock)), ..self }
+    }
+
+    /// This metadata without a lock, for a new value that is made from a locked one.
+    pub fn without_lock(self) -> About {
+        About { lock: None, ..self }
     }
 
     /// The value of a tag.
@@ -74,7 +93,8 @@ impl About {
         let content_type = self.description.as_ref().and_then(|it| it.content_type.clone());
         let tags = self.tags().iter().filter(|tag| !tag.name.starts_with(prefix)).chain(tags);
         let tags = tags.map(|tag| (tag.name.clone(), tag.value.clone()));
-        About { written_ms: self.written_ms, ..About::described(content_type, tags) }
+        let description = About::described(content_type, tags).description;
+        About { written_ms: self.written_ms, description, lock: self.lock.clone() }
     }
 
     /// A copy with the [`INCOMPLETE_TAG`], unless there is no room for it. `copied_ms` is the tag's value.
@@ -131,7 +151,7 @@ mod tests {
             |(name, value): &(&str, &str)| Tag { name: (*name).into(), value: (*value).into() };
         let content_type = content_type.map(str::to_owned);
         let description = Description { content_type, tags: tags.iter().map(tag).collect() };
-        About { written_ms: None, description: Some(description.into()) }.is_valid()
+        About { description: Some(description.into()), ..About::default() }.is_valid()
     }
 
     #[test]

@@ -199,7 +199,9 @@ impl Rights {
     pub const WRITE: Rights = Rights(2);
     /// Create and delete the bucket, and change its settings.
     pub const ADMIN: Rights = Rights(4);
-    /// All rights known to this release.
+    /// Bypass a retention in governance mode, and lift a legal hold. It takes effect together with [`Rights::WRITE`].
+    pub const UNLOCK: Rights = Rights(8);
+    /// Read, write and admin. [`Rights::UNLOCK`] is granted only by name.
     pub const ALL: Rights = Rights(7);
 
     /// Whether this set includes all rights of `other`.
@@ -209,7 +211,7 @@ impl Rights {
 
     /// Whether the set has at least one right and no unknown ones.
     pub fn is_known(self) -> bool {
-        self != Rights::NONE && Rights::ALL.contains(self)
+        self != Rights::NONE && (Rights::ALL | Rights::UNLOCK).contains(self)
     }
 }
 
@@ -222,10 +224,14 @@ impl BitOr for Rights {
 }
 
 /// The name of each right, in display order.
-const NAMES: [(&str, Rights); 3] =
-    [("read", Rights::READ), ("write", Rights::WRITE), ("admin", Rights::ADMIN)];
+const NAMES: [(&str, Rights); 4] = [
+    ("read", Rights::READ),
+    ("write", Rights::WRITE),
+    ("admin", Rights::ADMIN),
+    ("unlock", Rights::UNLOCK),
+];
 
-/// A comma-separated subset of `read,write,admin`.
+/// A comma-separated subset of `read,write,admin,unlock`.
 impl fmt::Display for Rights {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         let held = NAMES.iter().filter(|(_, right)| self.contains(*right)).map(|(name, _)| *name);
@@ -293,7 +299,7 @@ crate::wire_struct! {
         pub bucket: BucketName,
         /// The prefix.
         pub prefix: Key,
-        /// Read, write or both.
+        /// Any rights but admin.
         pub rights: Rights,
     }
 }

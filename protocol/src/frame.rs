@@ -59,6 +59,18 @@ pub fn announce_last_field(frame: &mut Vec<u8>, length: usize) {
     frame[..LENGTH_BYTES].copy_from_slice(&(frame_length as u32).to_be_bytes());
 }
 
+/// Like [`announce_last_field`], for a field that `trailing` bytes of the frame follow. Returns those, to be sent after the field.
+///
+/// # Panics
+/// If no empty byte string precedes them.
+pub fn announce_inner_field(frame: &mut Vec<u8>, length: usize, trailing: usize) -> Vec<u8> {
+    let rest = frame.split_off(frame.len() - trailing);
+    announce_last_field(frame, length);
+    let frame_length = frame.len() - LENGTH_BYTES + length + trailing;
+    frame[..LENGTH_BYTES].copy_from_slice(&(frame_length as u32).to_be_bytes());
+    rest
+}
+
 /// Splits a byte stream into frames.
 #[derive(Debug)]
 pub struct FrameDecoder {

@@ -339,6 +339,12 @@ impl RecordKey {
         bytes
     }
 
+    /// The beginning of [index bytes](RecordKey::to_index_bytes) that all keys of one bucket and partition share.
+    pub fn bucket_bytes(bytes: &[u8]) -> Option<&[u8]> {
+        let length = usize::from(*bytes.get(INDEX_HEAD - 1)?);
+        bytes.get(..INDEX_HEAD + length)
+    }
+
     /// The inverse of [`RecordKey::to_index_bytes`]. Only a short name or key is copied.
     ///
     /// # Errors

@@ -61,6 +61,12 @@ pub const CONSENSUS_UPLOADS: usize = 1_000;
 /// Versions of one key in a bucket with versioning, or [`SIBLING_BYTES`] in its record. Every write of the key carries their metadata.
 pub const VERSIONS: usize = 1_000;
 
+/// How far ahead a retention in compliance mode may end: ten years. Nobody can undo a mistyped date.
+pub const COMPLIANCE_MS: u64 = 3_653 * 86_400_000;
+
+/// The same in governance mode: a thousand years. It only keeps the date printable.
+pub const GOVERNANCE_MS: u64 = 100 * COMPLIANCE_MS;
+
 /// Without an archive, a version up to this size is stored in its record even if that already holds [`INLINE_VALUE_BYTES`]. An upload would
 /// cost six files.
 pub const ALWAYS_INLINE_BYTES: usize = 1_024;

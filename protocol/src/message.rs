@@ -12,6 +12,7 @@ pub mod redundancy;
 pub mod request;
 pub mod response;
 pub mod upload;
+pub mod usage;
 pub mod versions;
 pub mod watch;
 pub mod why;
@@ -24,7 +25,7 @@ pub use crate::access::{
     TokenRevoke, TokenScope, TokenTerms, Tokens,
 };
 pub use crate::certificate::{CertificateErrors, CertificateRevoke, RevocationLists};
-pub use catalog::{BucketRevision, CatalogList, CatalogState, CatalogStatus};
+pub use catalog::{BucketRevision, CatalogList, CatalogState, CatalogStatus, DiskEncryption};
 pub use change::{
     ChangeAsk, ChangePhase, ChangeRefusal, ChangeStep, ClusterAsk, ClusterDone, ClusterMember,
     Duty, FragmentsLeft, MemberState,
@@ -55,6 +56,7 @@ pub use upload::{
     PutFragment, PutPiece, RangeDone, SealPart, Sealed, TakeParts, UnverifiedRange, UploadRequest,
     UploadedPart, UploadedParts,
 };
+pub use usage::{BucketUsage, Quota, QuotaKind, QuotaSet, Usage, UsageAsk, UsageDone};
 pub use versions::{EditVersion, GetVersions, KeyVersion, KeyVersions, ListVersions, VersionPage};
 pub use watch::{
     BatchGetState, BatchStateDone, DigestPage, GetState, KeyDigest, KeyState, RecentKeys,

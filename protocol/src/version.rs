@@ -18,6 +18,7 @@ mod consensus;
 mod history;
 mod mint;
 mod packed;
+mod protection;
 mod retried;
 mod set;
 mod upload;

@@ -13,6 +13,8 @@
 //! | `versions` | follows when versioning is enabled, and checks that versions survive |
 //! | `histories` | clients of keys with long histories |
 //! | `archive` | follows the archived contents of their old versions through the stores |
+//! | `locks` | clients of a bucket with Object Lock |
+//! | `usage` | compares the usage of buckets with their keys, and fills a quota |
 //! | `deletions` | follows the deletions of buckets: what their clients were told, and which writes they must notice |
 //! | `admin` | requests about buckets, tokens and members |
 //! | `gossip` | models the cluster metadata: revocations, and the buckets of an earlier release |
@@ -29,9 +31,11 @@ mod ending;
 mod gossip;
 mod histories;
 mod keys;
+mod locks;
 mod node;
 mod startup;
 mod steps;
+mod usage;
 mod versions;
 mod votes;
 
@@ -50,8 +54,10 @@ use self::deletions::Deletions;
 use self::ending::Ending;
 use self::histories::{Histories, HistoryRequest};
 use self::keys::{KeyRequest, Keys};
+use self::locks::{LockRequest, Locks};
 use self::node::Node;
 use self::startup::StampedFacts;
+use self::usage::{UsageRequest, Usages};
 use self::votes::Promises;
 use crate::checkers::p19_liveness;
 use crate::checkers::p33_catalog::History;
@@ -130,6 +136,8 @@ enum Local {
 enum Asked {
     Key(KeyRequest),
     History(HistoryRequest),
+    Lock(LockRequest),
+    Usage(UsageRequest),
     DefaultBucket,
     Admin(AdminRequest),
 }
@@ -170,6 +178,8 @@ struct CatalogRun<'a> {
     keys: Keys,
     histories: Histories,
     archive: Archive,
+    locks: Locks,
+    usages: Usages,
     /// Some layout has had a single member.
     has_had_single_member: bool,
     /// When the first put to the bucket `default` was acknowledged.
@@ -222,6 +232,8 @@ impl<'a> CatalogRun<'a> {
             keys: Keys::default(),
             histories: Histories::default(),
             archive: Archive::default(),
+            locks: Locks::default(),
+            usages: Usages::default(),
             has_had_single_member: false,
             default_written_ns: None,
             admin: Admin::default(),
@@ -328,6 +340,8 @@ impl<'a> CatalogRun<'a> {
         let checked = match &open.asked {
             Asked::Key(request) => self.receive_for_key(&open, *request, response.as_ref()),
             Asked::History(request) => self.receive_for_history(&open, *request, response),
+            Asked::Lock(request) => self.receive_for_lock(&open, *request, response),
+            Asked::Usage(request) => self.receive_for_usage(&open, *request, response),
             Asked::DefaultBucket => self.receive_for_default_bucket(&open, response.as_ref()),
             Asked::Admin(request) => self.receive_for_admin(&open, request, response),
         };

@@ -30,6 +30,7 @@ pub mod p31_metadata;
 pub mod p33_catalog;
 pub mod p34_bucket_changes;
 pub mod p35_archive;
+pub mod p36_object_lock;
 pub mod p3_siblings;
 pub mod p4_domination;
 pub mod p5_dots;

@@ -7,6 +7,7 @@
 
 mod catalog;
 mod changes;
+mod protection;
 mod timing;
 
 use kvorum_protocol::limits::SESSION_VERSIONS;
@@ -17,6 +18,7 @@ pub use catalog::{
     HISTORY_BUCKET, HistoryAction,
 };
 pub use changes::{Moment, Move, Operator, Step, Trigger};
+pub use protection::{LockAction, PlannedRetention, PutKind, UsageAction};
 pub use timing::{Placement, Probe, Timing};
 // Aliases for the names under which these types were released.
 #[doc(hidden)]

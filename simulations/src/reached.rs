@@ -351,6 +351,10 @@ rare_states! {
     ArchivedVersionCurrent: 100,
     /// A client read archived contents whose version had been removed meanwhile.
     ArchivedVersionRemovedDuringRead: 200,
+    /// Object Lock refused a write.
+    LockRefusedWrite: 50,
+    /// A quota refused a put.
+    QuotaRefusedPut: 100,
 }
 
 impl Rare {

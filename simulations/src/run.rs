@@ -139,12 +139,12 @@ pub const fn planted_bugs() -> Vec<&'static str> {
 #[cfg(feature = "planted")]
 pub fn planted_bugs() -> Vec<&'static str> {
     use kvorum_node::engine::planted::Planted;
-    use kvorum_store::Planted::{DigestStale, EmptyIndexTrusted, TreeHidesLoss};
+    use kvorum_store::Planted::{DigestStale, EmptyIndexTrusted, TreeHidesLoss, UsageCountsHints};
     let in_engine = Planted::ALL.map(|planted| planted.name());
-    // `store/tests/store/planted.rs` covers these three instead. `TreeHidesLoss` needs a disk that loses only its log, which no plan has.
-    // The other two need many index lookups, and plans have too few keys for that.
+    // `store/tests/store` covers these four instead. `TreeHidesLoss` needs a disk that loses only its log, which no plan has.
+    // The next two need many index lookups, and plans have too few keys for that. `UsageCountsHints` needs an owner with a hint.
     let is_found = |planted: &kvorum_store::Planted| {
-        !matches!(planted, TreeHidesLoss | DigestStale | EmptyIndexTrusted)
+        !matches!(planted, TreeHidesLoss | DigestStale | EmptyIndexTrusted | UsageCountsHints)
     };
     let in_store = kvorum_store::Planted::ALL.into_iter().filter(is_found);
     let in_store = in_store.map(|planted| planted.name());

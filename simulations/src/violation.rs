@@ -69,6 +69,10 @@ pub enum Property {
     P34,
     /// Every version keeps its contents until a client removes it, and the archive then frees them.
     P35,
+    /// A protected version stays readable and unchanged, until its date or an authorised release.
+    P36,
+    /// Usage is exact at rest, and a quota refuses only what it may.
+    P37,
     /// The code did not panic.
     Crash,
 }
@@ -140,6 +144,8 @@ impl Property {
             Self::P33 => "buckets and tokens are linearizable",
             Self::P34 => "writes obey the changes of their bucket",
             Self::P35 => "old versions keep their contents",
+            Self::P36 => "protected versions stay",
+            Self::P37 => "usage is exact, and quotas hold",
             Self::Crash => "no node crashes by itself",
         }
     }
@@ -176,7 +182,9 @@ impl Property {
             | Self::P31
             | Self::P33
             | Self::P34
-            | Self::P35 => FailureClass::Safety,
+            | Self::P35
+            | Self::P36
+            | Self::P37 => FailureClass::Safety,
         }
     }
 }

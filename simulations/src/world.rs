@@ -619,7 +619,7 @@ impl World {
             Input::Tick => self.digest_place(number, 8),
             Input::TaskPaused { .. } | Input::TasksFloor { .. } => self.digest_place(number, 19),
             Input::Kept => self.digest_place(number, 35),
-            Input::Fragments { .. } => self.digest_place(number, 36),
+            Input::Fragments { .. } | Input::UploadBytes(_) => self.digest_place(number, 36),
             Input::LookUpUpload(_) | Input::FullSync(_) => self.digest_place(number, 28),
         }
     }
@@ -678,6 +678,7 @@ impl World {
             StoreEvent::AllHints { token, .. } => (37, token.0),
             StoreEvent::Recent { token, .. } => (40, token.0),
             StoreEvent::Log { token, .. } => (41, token.0),
+            StoreEvent::Usage { token, .. } => (44, token.0),
             StoreEvent::HintDropped { .. } => (18, 0),
             StoreEvent::HintReadable { .. } => (19, 0),
             StoreEvent::LargeValueReplaced { upload, .. } => (42, upload.0),

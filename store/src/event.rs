@@ -112,6 +112,15 @@ pub enum StoreEvent {
         /// Whether the list may be incomplete: some hints are unread, queued for writing, or hidden by an I/O error.
         unread: bool,
     },
+    /// The answer to [`crate::StoreRequest::Usage`].
+    Usage {
+        /// The request's token.
+        token: Token,
+        /// The buckets that are not empty.
+        buckets: Vec<(kvorum_protocol::BucketName, kvorum_protocol::message::Usage)>,
+        /// The store may lack records that it has lost.
+        rebuilding: bool,
+    },
     /// The answer to [`crate::StoreRequest::Roots`].
     Roots {
         /// The request's token.
@@ -262,6 +271,7 @@ impl StoreEvent {
             | StoreEvent::Hints { token, .. }
             | StoreEvent::Recent { token, .. }
             | StoreEvent::Roots { token, .. }
+            | StoreEvent::Usage { token, .. }
             | StoreEvent::Leaves { token, .. }
             | StoreEvent::Contents { token, .. }
             | StoreEvent::Records { token, .. }

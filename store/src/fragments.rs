@@ -176,6 +176,8 @@ pub enum FragmentJob {
         piece_hash: ContentHash,
         /// The fragment of the piece.
         bytes: Bytes,
+        /// Discard the pieces that were written before, unless the fragment is sealed.
+        starts_over: bool,
     },
     /// Make a fragment durable once all its pieces are written. This is idempotent.
     Seal {

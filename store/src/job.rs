@@ -515,6 +515,7 @@ pub(crate) struct Recounted {
     pub(crate) hinted: Vec<HintedKey>,
     /// The keys whose newest record is corrupt.
     pub(crate) corrupt: Vec<RecordKey>,
+    pub(crate) usage: crate::shard::usage::Counters,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

@@ -68,6 +68,7 @@ pub use request::{
     RecordDigest, RecordsPage, RecordsRange, ScanPage, ScanRange, ScannedKey, StoreRequest,
     StoreWrite, Token, TombstonePage, TombstoneRange, Wanted,
 };
+pub use shard::usage::UsageShare;
 pub use shard::{
     CompactionProgress, HintStats, Inspected, Inspection, RebuildProgress, ScrubPhase,
     ScrubProgress, Shard, ShardStats, TargetHints, Upkeep,

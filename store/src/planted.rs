@@ -76,11 +76,15 @@ pub enum Planted {
     OldVersionCurrent,
     /// Bug 449: a starting node restores the saved listing of a directory that has changed since.
     OutdatedListingRestored,
+    /// Bug 558: the usage of a bucket still counts the versions that a write has replaced.
+    UsageKeepsReplaced,
+    /// Bug 559: hints count towards the usage of their bucket.
+    UsageCountsHints,
 }
 
 impl Planted {
     /// All of them.
-    pub const ALL: [Planted; 31] = [
+    pub const ALL: [Planted; 33] = [
         Planted::ActorReused,
         Planted::ActorFromClock,
         Planted::MarkFromMerge,
@@ -112,6 +116,8 @@ impl Planted {
         Planted::StaleDeleteUnmarked,
         Planted::OldVersionCurrent,
         Planted::OutdatedListingRestored,
+        Planted::UsageKeepsReplaced,
+        Planted::UsageCountsHints,
     ];
 
     /// The name by which it is armed, which begins with its number in the list of known bugs.
@@ -148,6 +154,8 @@ impl Planted {
             Planted::StaleDeleteUnmarked => "326-stale-delete-unmarked",
             Planted::OldVersionCurrent => "389-old-version-current",
             Planted::OutdatedListingRestored => "449-outdated-listing-restored",
+            Planted::UsageKeepsReplaced => "558-usage-keeps-replaced",
+            Planted::UsageCountsHints => "559-usage-counts-hints",
         }
     }
 

@@ -28,6 +28,7 @@ use crate::planted::Planted;
 use crate::random::Stream;
 use crate::shard::segments::Segments;
 use crate::shard::trees::Trees;
+use crate::shard::usage::Counters;
 use crate::shard::{Recovered, Shard, Unindexed};
 use crate::workers::{Compactor, Indexer, Reader, hinted_keys};
 use index::{OpenedIndex, open_index, relocate};
@@ -238,7 +239,9 @@ fn try_to_open<F: Files, O: IndexOpener>(
     let honours_markers = honours_markers(&options);
     let OpenedIndex { index, sentinel, waiting, tail, is_lacking, .. } = index;
     let bytes = if waiting.is_empty() { 0 } else { tail.bytes };
-    let unindexed = Unindexed { table: waiting.into_table(), checkpoint_batch, bytes, hinted };
+    let mut table = waiting.into_table();
+    let usage = Counters::recover(&index, &mut table)?;
+    let unindexed = Unindexed { table, checkpoint_batch, bytes, hinted };
     let recovered = Recovered {
         store_id: start.manifest.store_id.0,
         segments: log.segments,
@@ -256,6 +259,7 @@ fn try_to_open<F: Files, O: IndexOpener>(
         lacks_index: is_lacking,
         corrupt_keys: tail.corrupt_keys,
         trees,
+        usage,
     };
     let shard = Shard::new(options, seed, recovered);
     let index = Arc::new(index);

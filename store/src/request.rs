@@ -93,6 +93,13 @@ pub enum StoreRequest {
         /// Which keys.
         range: ScanRange,
     },
+    /// Read the usage of each bucket in some partitions: answered by `Usage`, or by `Refused`.
+    Usage {
+        /// Echoed in the event.
+        token: Token,
+        /// The partitions. Asking for the same ones again is cheap.
+        share: crate::UsageShare,
+    },
     /// Read the roots of the Merkle trees of partitions: answered by `Roots`, or by `Refused`.
     Roots {
         /// Echoed in the event.
@@ -239,6 +246,7 @@ impl StoreRequest {
             | StoreRequest::Inspect { token, .. }
             | StoreRequest::Scan { token, .. }
             | StoreRequest::Roots { token, .. }
+            | StoreRequest::Usage { token, .. }
             | StoreRequest::Leaves { token, .. }
             | StoreRequest::Contents { token, .. }
             | StoreRequest::Records { token, .. }

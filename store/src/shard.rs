@@ -30,6 +30,7 @@ mod stream;
 pub(crate) mod table;
 mod tombstones;
 pub(crate) mod trees;
+pub(crate) mod usage;
 mod vote;
 mod write;
 
@@ -66,6 +67,7 @@ use space::{Compaction, Space};
 use table::{Seeded, Slot, Table};
 use tombstones::Tombstones;
 use trees::Trees;
+use usage::Counters;
 
 /// The unindexed records that recovery found in the log.
 #[derive(Debug)]
@@ -103,6 +105,7 @@ pub(crate) struct Recovered {
     /// The keys whose newest record a rebuild of the index has found corrupt.
     pub(crate) corrupt_keys: Vec<RecordKey>,
     pub(crate) trees: Trees,
+    pub(crate) usage: Counters,
 }
 
 /// The core of a shard. It reads no clock, touches no file and draws random numbers from the seed given at its opening. A clone
@@ -131,6 +134,7 @@ pub struct Shard {
     scrub: Scrub,
     upkeep: Upkeep,
     trees: Trees,
+    usage: Counters,
     tombstones: Tombstones,
     long_histories: BTreeMap<RecordKey, u32>,
     sum: EntrySum,
@@ -212,6 +216,7 @@ impl Shard {
             scrub,
             upkeep: Upkeep::default(),
             trees: recovered.trees,
+            usage: recovered.usage,
             tombstones: Tombstones::default(),
             long_histories: BTreeMap::new(),
             sum: recovered.sum,
@@ -349,6 +354,7 @@ impl Shard {
             StoreRequest::Leaves { token, class, partition } => {
                 self.answer_leaves(token, class, partition);
             }
+            StoreRequest::Usage { token, share } => self.answer_usage(token, share),
             StoreRequest::Scrub { token } => self.demand_scrub(token),
         }
     }

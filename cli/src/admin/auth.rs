@@ -1,5 +1,7 @@
 //! `kv auth create|ls|revoke`: access tokens. The secret is generated locally and printed once. The cluster stores only its digest.
 
+mod explain_request;
+
 use std::time::Duration;
 
 use clap::Subcommand;
@@ -25,7 +27,7 @@ pub(crate) enum AuthVerb {
     Create {
         /// The token's name
         name: TokenName,
-        /// Rights on a bucket or key prefix: any of read, write and admin, separated by commas; * means every bucket; may be repeated
+        /// Rights on a bucket or key prefix: any of read, write, admin and unlock, separated by commas; * means every bucket; may be repeated
         #[arg(long = "bucket", value_name = "BUCKET[/PREFIX]:RIGHTS", required = true, value_parser = grant)]
         grants: Vec<AnyGrant>,
         /// Create an S3 key, which only S3 gateways accept
@@ -60,6 +62,9 @@ pub(crate) enum AuthVerb {
         #[command(flatten)]
         connection: ConnectionArguments,
     },
+    /// Explain why an S3 gateway would allow or deny a request
+    #[command(after_help = explain_request::EXAMPLES)]
+    Explain(explain_request::ExplainArguments),
 }
 
 const CREATE_EXAMPLES: &str = "\
@@ -104,7 +109,7 @@ fn grant(text: &str) -> Result<AnyGrant, String> {
     let Grant { bucket, rights } = parse(&format!("{bucket}:{rights}"))?;
     let bucket = bucket
         .filter(|_| !rights.contains(Rights::ADMIN))
-        .ok_or("a prefix needs one named bucket, and takes only read and write")?;
+        .ok_or("a prefix needs one named bucket, and takes only read, write and unlock")?;
     let prefix = Key::new(prefix.to_owned()).ok().filter(|_| !prefix.ends_with('*'));
     Ok(AnyGrant::Prefix(PrefixGrant {
         bucket,
@@ -161,6 +166,7 @@ pub(crate) async fn run(verb: AuthVerb, output: Output) -> Outcome<ExitCode> {
             )
             .await
         }
+        AuthVerb::Explain(options) => explain_request::run(options, output).await,
         AuthVerb::Ls { connection } => {
             let client = connect(&connection, output).await?;
             print(&list(&client).await?.with_warning(output), output)

@@ -1,24 +1,31 @@
 //! `kv bucket create|set|show|ls|delete`: the buckets and their settings.
 
+mod usage;
+
 use std::time::Duration;
 
 use clap::builder::{PossibleValuesParser, TypedValueParser};
 use clap::{Args, Subcommand};
 use kvorum_client::{Client, ErrorKind, OperationError, Topology, pinned_names};
 use kvorum_protocol::message::{Bucket, BucketSettings};
-use kvorum_protocol::{BucketName, MergeRule, RequestError, S3_STATE_BUCKETS, Versioning, limits};
+use kvorum_protocol::{
+    BucketLock, BucketName, DefaultRetention, MergeRule, RequestError, S3_STATE_BUCKETS,
+    Versioning, limits,
+};
 use serde_json::{Value, json};
 
 use crate::admin::stale::current_or_local;
 use crate::connect::{connect, explain};
 use crate::state::quorums::UnmetQuorum;
+use crate::state::quotas;
 use crate::state::survey::members_if_available;
-use crate::terminal::args::{self, ConnectionArguments};
+use crate::terminal::args::{self, ConnectionArguments, OrNone, or_none};
+use crate::terminal::encoding::key_text;
 use crate::terminal::exit_code::ExitCode;
 use crate::terminal::failure::{Failure, Outcome};
 use crate::terminal::output::{Align, Output, Table, units};
 use crate::terminal::progress::KeyProgress;
-use crate::terminal::question;
+use crate::terminal::{question, retention};
 
 /// The subcommands of `kv bucket`.
 #[derive(Debug, Clone, Subcommand)]
@@ -29,7 +36,7 @@ pub(crate) enum BucketVerb {
         #[command(flatten)]
         settings: SettingsArguments,
         /// How concurrent writes are merged; cannot be changed later
-        #[arg(long, default_value = "siblings", value_name = "RULE", value_parser = rule_parser())]
+        #[arg(long, default_value = "siblings", default_value_if("object_lock", "true", "consensus"), value_name = "RULE", value_parser = rule_parser())]
         rule: MergeRule,
         /// Replication factor: the number of replicas of each key, 1 to 5; cannot be changed later
         #[arg(short, long, default_value_t = 3, value_name = "COUNT", value_parser = n_parser())]
@@ -61,6 +68,17 @@ pub(crate) enum BucketVerb {
         #[command(flatten)]
         connection: ConnectionArguments,
     },
+    /// Show how many keys, versions and bytes the buckets hold, and their quotas
+    #[command(alias = "du", after_help = usage::USAGE_EXAMPLES)]
+    Usage {
+        /// The bucket [default: all]
+        name: Option<BucketName>,
+        #[command(flatten)]
+        connection: ConnectionArguments,
+    },
+    /// Limit the bytes or the versions of a bucket
+    #[command(after_help = usage::QUOTA_EXAMPLES)]
+    Quota(usage::QuotaArguments),
 }
 
 /// Arguments of `kv bucket delete`.
@@ -74,7 +92,7 @@ pub(crate) struct DeleteArguments {
     /// Do not ask
     #[arg(long, short)]
     yes: bool,
-    /// Allow deleting s3_state, and with it the lifecycle rules, CORS rules, tags, ACLs and multipart uploads of all S3 buckets
+    /// Allow deleting s3_state, and with it the policies, lifecycle rules, CORS rules, tags, ACLs and multipart uploads of all S3 buckets
     #[arg(long)]
     s3_state: bool,
     #[command(flatten)]
@@ -90,6 +108,7 @@ Examples:
   kv bucket create visits --rule counter      kv counter add, instead of kv put
   kv bucket create locks --rule consensus     compare-and-set and kv lock; needs a majority of the owners
   kv bucket create seen --rule lossy-lww      last write wins, by the nodes' clocks
+  kv bucket create vault --object-lock --default-retention governance:30d
 ";
 
 const SET_EXAMPLES: &str = "\
@@ -166,6 +185,12 @@ pub(crate) struct SettingsArguments {
     /// Erasure-code values over this size, from 128KiB to 1MiB; needs the rule consensus [default: 1MiB]
     #[arg(long, value_name = "SIZE", value_parser = inline_bytes)]
     pub(crate) erasure_code_over: Option<u32>,
+    /// Allow retentions and legal holds, and enable versioning; cannot be undone
+    #[arg(long)]
+    object_lock: bool,
+    /// The retention of new versions, such as governance:30d or compliance:7y, or none; needs Object Lock
+    #[arg(long, value_name = "MODE:DURATION", value_parser = or_none(retention::default_retention))]
+    default_retention: Option<OrNone<DefaultRetention>>,
     #[command(flatten)]
     pub(crate) connection: ConnectionArguments,
 }
@@ -191,8 +216,13 @@ pub(crate) async fn run(verb: BucketVerb, output: Output) -> Outcome<ExitCode> {
             let shown = current_or_local(current, local).await;
             let shown =
                 shown.map_err(|error| failed(&client, &format!("show bucket {name}"), &error))?;
-            one(&client, &shown.with_warning(output), output)
+            let shown = shown.with_warning(output);
+            let code = one(&client, &shown, output)?;
+            name_tokens_beside_policy(&client, &shown, output).await;
+            Ok(code)
         }
+        BucketVerb::Usage { name, connection } => usage::show(name, &connection, output).await,
+        BucketVerb::Quota(options) => usage::set_quota(&options, output).await,
         BucketVerb::Delete(options) => delete(&options, output).await,
         BucketVerb::Ls { connection } => {
             let client = connect(&connection, output).await?;
@@ -213,7 +243,9 @@ async fn create(
 ) -> Outcome<ExitCode> {
     check_ttl(rule, options)?;
     check_quorums(n, options)?;
-    let settings = BucketSettings { rule, ..BucketSettings::default() }.with_n(n);
+    let settings = BucketSettings { rule, ..BucketSettings::default() };
+    check_lock(&settings, options)?;
+    let settings = settings.with_n(n);
     let settings =
         changed(settings.map_err(|invalid| Failure::usage(invalid.to_string()))?, options);
     let client = connect(&options.connection, output).await?;
@@ -241,6 +273,39 @@ async fn create(
     }
     warn_of_shrinking(&client, &made.buckets, output).await;
     one(&client, &made.buckets, output)
+}
+
+/// A policy binds only S3 requests. Only the operator may list the tokens that it does not bind.
+async fn name_tokens_beside_policy(client: &Client, buckets: &[Bucket], output: Output) {
+    let Some(Bucket { name, .. }) = buckets.first().filter(|it| it.settings.has_policy) else {
+        return;
+    };
+    let Ok(listed) = client.list_tokens().await else { return };
+    let now_ms = client.time_ms();
+    let tokens = listed.tokens.iter().filter(|token| {
+        let is_valid =
+            token.revoked_at_ms.is_none() && token.expires_at_ms.is_none_or(|at_ms| at_ms > now_ms);
+        is_valid && token.scope.s3.is_none() && token.scope.sees(&token.grants, name)
+    });
+    let names = Vec::from_iter(tokens.map(|token| format!("{} ({})", token.name, token.id)));
+    if !names.is_empty() {
+        output.remark(&format!(
+            "an S3 policy does not apply to these native tokens: {}",
+            names.join(", ")
+        ));
+    }
+}
+
+/// Names a key whose version keeps a bucket from being deleted, if one can be found.
+async fn check_not_protected(client: &Client, name: &BucketName) -> Outcome<()> {
+    let Ok(Some(found)) = client.bucket_named(name.clone()).first_protected().await else {
+        return Ok(());
+    };
+    let (name, key) = (name.plain(), key_text(&found.answer.key));
+    let message = format!("cannot delete bucket {name}: Object Lock protects a version of {key}");
+    Err(Failure::new(ExitCode::Refused, message).advise(format!(
+        "kv versions ls --bucket {name} shows each version's retention and legal hold."
+    )))
 }
 
 /// Refuses a bucket that the S3 gateways use, so that a loop over all buckets spares it.
@@ -307,9 +372,17 @@ async fn delete(options: &DeleteArguments, output: Output) -> Outcome<ExitCode> 
                     progress.advance()
                 })
                 .await;
+            if cleared
+                .as_ref()
+                .is_err_and(|it| keys == 0 && it.refusal() == Some(&RequestError::Locked))
+            {
+                check_not_protected(client, &exact).await?;
+            }
             let unfinished = |error: OperationError| {
                 let is_gone = error.refusal() == Some(&RequestError::NoSuchBucket);
-                if keys == 0 && is_forbidden(&error) || is_gone {
+                let is_refused =
+                    is_forbidden(&error) || error.refusal() == Some(&RequestError::Locked);
+                if keys == 0 && is_refused || is_gone {
                     return failure(error);
                 }
                 let repeat = match error.refusal() {
@@ -358,9 +431,11 @@ async fn set(options: &SettingsArguments, output: Output) -> Outcome<ExitCode> {
         && options.ttl.is_none()
         && options.versioning.is_none()
         && options.erasure_code_over.is_none()
+        && !options.object_lock
+        && options.default_retention.is_none()
     {
         return Err(Failure::usage(
-            "nothing to change: give -r, -w, --ttl, --versioning or --erasure-code-over",
+            "nothing to change: give -r, -w, --ttl, --versioning, --erasure-code-over, --object-lock or --default-retention",
         ));
     }
     let client = connect(&options.connection, output).await?;
@@ -368,6 +443,7 @@ async fn set(options: &SettingsArguments, output: Output) -> Outcome<ExitCode> {
     let mut is_in_place = false;
     let change = |held: BucketSettings| -> Outcome<BucketSettings> {
         check_ttl(held.rule, options)?;
+        check_lock(&held, options)?;
         if let Some(n) = held.n() {
             check_quorums(n, options)?;
         }
@@ -396,6 +472,21 @@ fn check_ttl(rule: MergeRule, options: &SettingsArguments) -> Outcome<()> {
         true => Err(Failure::usage(format!("values of a {} do not expire", rule.name()))),
         false => Ok(()),
     }
+}
+
+/// Object Lock cannot be turned off, so only its own option turns it on.
+fn check_lock(held: &BucketSettings, options: &SettingsArguments) -> Outcome<()> {
+    if options.object_lock && held.rule != MergeRule::Consensus {
+        return Err(Failure::usage(format!(
+            "Object Lock needs the rule consensus, not {}",
+            held.rule.name()
+        )));
+    }
+    if options.default_retention.is_some() && !options.object_lock && held.lock.is_none() {
+        return Err(Failure::usage("a default retention needs Object Lock")
+            .advise("Add --object-lock. That cannot be undone."));
+    }
+    Ok(())
 }
 
 /// Rejects a quorum above the replication factor.
@@ -457,7 +548,12 @@ fn failed(client: &Client, doing: &str, error: &OperationError) -> Failure {
 
 /// Overrides the `known` settings with the options that were given.
 fn changed(known: BucketSettings, options: &SettingsArguments) -> BucketSettings {
-    let known = options.versioning.into_iter().fold(known, BucketSettings::with_versioning);
+    let versioning = options.versioning.or(options.object_lock.then_some(Versioning::Enabled));
+    let known = versioning.into_iter().fold(known, BucketSettings::with_versioning);
+    let lock = match options.default_retention {
+        Some(OrNone(default_retention)) => Some(BucketLock { default_retention }),
+        None => known.lock.or(options.object_lock.then(BucketLock::default)),
+    };
     let ttl_ms = match options.ttl {
         None => known.ttl_ms,
         Some(ttl) => Some(ttl.as_millis() as u64).filter(|ttl_ms| *ttl_ms > 0),
@@ -468,6 +564,7 @@ fn changed(known: BucketSettings, options: &SettingsArguments) -> BucketSettings
         w: options.w.or(known.w),
         ttl_ms,
         inline_bytes,
+        lock,
         ..known
     }
 }
@@ -520,7 +617,7 @@ fn all(topology: &Topology, buckets: &[Bucket], output: Output) -> Outcome<ExitC
     Ok(ExitCode::Success)
 }
 
-/// The merge rule, with the settings that only `consensus` has.
+/// The merge rule, with the settings that few buckets have.
 fn rule_text(settings: &BucketSettings) -> String {
     let mut text = settings.rule.name().to_owned();
     if settings.versioning() != Versioning::Off {
@@ -528,6 +625,16 @@ fn rule_text(settings: &BucketSettings) -> String {
     }
     if settings.inline_limit() < limits::INLINE_VALUE_BYTES {
         text += &format!(", erasure-coded over {} KiB", settings.inline_limit() >> 10);
+    }
+    match settings.lock.map(|lock| lock.default_retention) {
+        Some(Some(default)) => {
+            text += &format!(", object lock {}", retention::default_text(default))
+        }
+        Some(None) => text += ", object lock",
+        None => {}
+    }
+    if let Some(quota) = settings.quota {
+        text += &format!(", quota {}", quotas::text(quota));
     }
     text
 }
@@ -550,6 +657,7 @@ fn owners(bucket: &Bucket, topology: &Topology) -> Option<u8> {
 
 fn bucket_json(bucket: &Bucket, topology: &Topology) -> Value {
     let settings = &bucket.settings;
+    let default_retention = settings.lock.and_then(|lock| lock.default_retention);
     json!({
         "name": bucket.name.as_str(),
         "rule": settings.rule.name(),
@@ -561,6 +669,9 @@ fn bucket_json(bucket: &Bucket, topology: &Topology) -> Value {
         "ttl_ms": settings.ttl_ms,
         "versioning": settings.versioning().name(),
         "erasure_code_over_bytes": settings.inline_limit(),
+        "object_lock": settings.lock.is_some(),
+        "default_retention": default_retention.map(|it| json!({ "mode": it.mode.name(), "duration_ms": it.duration_ms })),
+        "quota": quotas::json(settings.quota.unwrap_or_default()),
     })
 }
 

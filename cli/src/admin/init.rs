@@ -11,6 +11,7 @@ use kvorum_ring::{Weight, Zone};
 use serde_json::{Value, json};
 
 use crate::admin::create::{AUTHORITY_DIRECTORY, CLIENT_DIRECTORY, Creation, create};
+use crate::admin::encryption::{self, EncryptionArgument};
 use crate::admin::machine;
 use crate::admin::rebalance::ChangeVerb;
 use crate::connect::find::Environment;
@@ -28,6 +29,9 @@ pub(crate) enum ClusterVerb {
     /// Issue a certificate for a new node, and write the invitation that it needs to join
     #[command(after_help = super::invite::EXAMPLES)]
     Invite(super::invite::InviteArguments),
+    /// Refuse nodes without encrypted disks from now on
+    #[command(after_help = encryption::EXAMPLES)]
+    RequireEncryption(encryption::RequireArguments),
     #[command(flatten)]
     Change(ChangeVerb),
 }
@@ -57,6 +61,8 @@ pub(crate) struct InitArguments {
     /// The number of partitions: a power of two; cannot be changed later
     #[arg(long, default_value_t = kvorum_ring::limits::DEFAULT_PARTITIONS, value_name = "COUNT")]
     pub(crate) partitions: u32,
+    #[command(flatten)]
+    disks: EncryptionArgument,
 }
 
 /// One node of a new cluster, as `--node` names it.
@@ -185,7 +191,7 @@ pub(crate) fn run(options: &InitArguments, output: Output) -> Outcome<ExitCode> 
         partitions: options.partitions,
         nodes: machine::expand(&options.nodes)?,
         is_local: false,
-        store: StoreConfig::default(),
+        store: StoreConfig { encryption: options.disks.encryption, ..StoreConfig::default() },
     };
     let created = create(&creation, &options.out)?;
     if output.is_json() {
@@ -373,6 +379,7 @@ mod tests {
             out: "out".into(),
             name: "prod".to_owned(),
             partitions: 64,
+            disks: super::EncryptionArgument { encryption: None },
         }
     }
 

@@ -259,6 +259,7 @@ fn explain(error: &RunError) -> Failure {
             JoinError::NameTaken { .. } | JoinError::OldMember { .. } | JoinError::Revoked { .. },
         ) => ExitCode::Refused,
         RunError::OtherFounders => ExitCode::Usage,
+        RunError::NotEncrypted => ExitCode::Refused,
         RunError::Poisoned(_) | RunError::TooManySetAside { .. } => ExitCode::Damaged,
         _ => ExitCode::Unavailable,
     };

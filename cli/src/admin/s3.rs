@@ -1,6 +1,6 @@
 //! `kv s3`: runs an S3 gateway until a signal arrives.
 
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -8,7 +8,7 @@ use clap::Args;
 use kvorum_client::{Client, Config};
 use kvorum_node::config::{LogConfig, LogFormat};
 use kvorum_node::runtime::NonFatalSignals;
-use kvorum_s3::{Options, SPARE_PIECES, Server, StartError};
+use kvorum_s3::{IpNet, Options, SPARE_PIECES, Server, StartError};
 use serde_json::{Value, json};
 
 use crate::admin::logging;
@@ -45,6 +45,9 @@ pub(crate) struct S3Arguments {
     /// Allow plain HTTP beyond loopback, because a proxy terminates TLS
     #[arg(long, conflicts_with = "tls_cert")]
     behind_proxy: bool,
+    /// A proxy whose X-Forwarded-For and X-Forwarded-Proto bucket policies may rely on; may be repeated
+    #[arg(long = "trusted-proxy", value_name = "CIDR", value_parser = network)]
+    trusted_proxies: Vec<IpNet>,
     /// A host name under which BUCKET.NAME addresses a bucket; may be repeated
     #[arg(long = "domain", value_name = "NAME", default_value = "localhost", value_parser = dns_name)]
     domains: Vec<String>,
@@ -57,7 +60,7 @@ pub(crate) struct S3Arguments {
     /// The region that buckets report. Clients must write it in lower case
     #[arg(long, value_name = "NAME", default_value = "us-east-1", value_parser = region)]
     region: String,
-    /// Accept and honour the ACLs public-read and public-read-write
+    /// Accept and honour the ACLs public-read and public-read-write, and policies that allow something to everyone
     #[arg(long)]
     public_acls: bool,
     /// The address for /metrics, /healthz and /readyz, in plain HTTP [default: none]
@@ -89,6 +92,11 @@ fn dns_name(text: &str) -> Result<String, &'static str> {
         .ok_or("write letters, digits, hyphens and dots, without a scheme or a port")
 }
 
+fn network(text: &str) -> Result<IpNet, &'static str> {
+    let parsed = text.parse().or_else(|_| text.parse::<IpAddr>().map(IpNet::from));
+    parsed.map_err(|_| "write an IP address, or a network such as 10.0.0.0/8")
+}
+
 /// No signature is valid for a region with an underscore or a dot.
 fn region(text: &str) -> Result<String, &'static str> {
     let name = dns_name(text).ok().filter(|name| !name.contains(['_', '.']));
@@ -114,6 +122,8 @@ impl S3Arguments {
             amazon_header_case,
             region,
             public_acls,
+            behind_proxy,
+            trusted_proxies,
             idle_timeout,
             put_timeout,
             lifecycle_day,
@@ -130,6 +140,8 @@ impl S3Arguments {
             amazon_header_case,
             region,
             public_acls,
+            behind_proxy,
+            trusted_proxies,
             idle_timeout,
             put_timeout,
             lifecycle_day,

@@ -253,15 +253,7 @@ fn advice(error: &OperationError) -> Option<&'static str> {
         _ => return None,
     };
     match error.of_attempt() {
-        RequestError::InvalidArgument { argument: ArgumentKind::Rule } => Some(
-            "Check the merge rule with kv bucket show BUCKET. kv put works with siblings, and with lossy-lww up to 1 MiB. Otherwise use kv counter, set, register or map.",
-        ),
-        RequestError::InvalidArgument { argument: ArgumentKind::UnknownRequest } => {
-            Some("That node runs an older version without this feature. Upgrade all nodes.")
-        }
-        RequestError::InvalidArgument { argument: ArgumentKind::Copies } => Some(
-            "Use a bucket with more replicas. kv bucket ls shows each bucket's n, which cannot be changed.",
-        ),
+        RequestError::InvalidArgument { argument } => argument_advice(*argument),
         RequestError::ClockSkew { .. } => {
             Some("Correct that node's clock, or send the request to another owner.")
         }
@@ -283,6 +275,12 @@ fn advice(error: &OperationError) -> Option<&'static str> {
         RequestError::TooManyVersions | RequestError::NoSuchVersion => {
             Some("kv versions ls KEY lists the versions.")
         }
+        RequestError::Locked => {
+            Some("kv versions ls --bucket BUCKET shows each version's retention and legal hold.")
+        }
+        RequestError::QuotaExceeded { .. } => Some(
+            "Delete values or old versions, or have the operator raise it with kv bucket quota.",
+        ),
         RequestError::BucketExists => Some("kv bucket set changes its settings."),
         RequestError::Uncovered { .. } => Some(
             "kv status shows which nodes are down, full or being rebuilt, or have corrupt records.",
@@ -305,6 +303,24 @@ fn advice(error: &OperationError) -> Option<&'static str> {
         RequestError::MemoryFull => Some(
             "Keys that exist can still be written. Raise store.index_mib, add nodes, or delete keys; kv status shows the memory.",
         ),
+        _ => None,
+    }
+}
+
+fn argument_advice(argument: ArgumentKind) -> Option<&'static str> {
+    match argument {
+        ArgumentKind::Rule => Some(
+            "Check the merge rule with kv bucket show BUCKET. kv put works with siblings, and with lossy-lww up to 1 MiB. Otherwise use kv counter, set, register or map.",
+        ),
+        ArgumentKind::UnknownRequest => {
+            Some("That node runs an older version without this feature. Upgrade all nodes.")
+        }
+        ArgumentKind::Copies => Some(
+            "Use a bucket with more replicas. kv bucket ls shows each bucket's n, which cannot be changed.",
+        ),
+        ArgumentKind::NoObjectLock => {
+            Some("kv bucket set BUCKET --object-lock enables it. That cannot be undone.")
+        }
         _ => None,
     }
 }

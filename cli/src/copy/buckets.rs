@@ -86,7 +86,7 @@ fn reachable_quorums(settings: &BucketSettings, members: u8) -> [Option<u8>; 2] 
 pub(super) async fn create(target: &Client, Bucket { name, settings }: &Bucket) -> Outcome<Bucket> {
     let members = u8::try_from(target.topology().layout.members().len()).unwrap_or(u8::MAX);
     let [r, w] = reachable_quorums(settings, members);
-    let settings = BucketSettings { r, w, ..settings.clone() };
+    let settings = BucketSettings { r, w, has_policy: false, quota: None, ..settings.clone() };
     let made = target.create_bucket(name.clone(), settings.clone()).await;
     let made = made.map_err(|error| creation_failed(name, &error, target))?;
     let settings = made.buckets.first().map_or(settings, |it| it.settings.clone());
@@ -126,9 +126,12 @@ pub(super) async fn delete(target: &Client, name: BucketName) -> Outcome<()> {
     deleted.await.map_err(|error| failed(&doing, &error, target))
 }
 
-/// The settings of an existing bucket, with the default TTL and the versioning of another. It keeps how it stores values: its replication
+/// The settings of an existing bucket, with the default TTL, the versioning and the Object Lock of another. It keeps how it stores values: its replication
 /// factor, its quorums and its limit for erasure coding.
 pub(super) fn updated(held: BucketSettings, wanted: &BucketSettings) -> BucketSettings {
+    if let lock @ Some(_) = wanted.lock.or(held.lock) {
+        return BucketSettings { lock, ttl_ms: None, ..held }.with_versioning(Versioning::Enabled);
+    }
     let settings = BucketSettings { ttl_ms: wanted.ttl_ms, ..held };
     match wanted.versioning() {
         Versioning::Off => settings,
@@ -183,7 +186,7 @@ pub(super) async fn compare_s3_configurations(
     Ok(ComparedConfigurations { stored, wanted: Some(wanted), is_hidden: false })
 }
 
-/// A bucket's lifecycle rules, CORS rules, tags and ACL. They are empty if it has none, and `None` if the client may not read them.
+/// A bucket's policy, lifecycle rules, CORS rules, tags and ACL. They are empty if it has none, and `None` if the client may not read them.
 pub(super) async fn s3_configuration(
     client: &Client,
     Bucket { name, settings }: &Bucket,
@@ -238,6 +241,13 @@ pub(super) async fn set_s3_configuration(
             Err(failure) => return Err(failure),
             Ok(_) => {}
         }
+    }
+    if kvorum_s3::has_policy(&configuration) && !bucket.settings.has_policy {
+        let marked = target
+            .update_bucket(pinned_name(bucket), |held| BucketSettings { has_policy: true, ..held })
+            .await;
+        marked
+            .map_err(|error| failed(&format!("change bucket {}", bucket.name), &error, target))?;
     }
     let put = target
         .bucket_named(state.name)

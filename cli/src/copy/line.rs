@@ -188,7 +188,7 @@ impl Held {
     /// A value that was read in its stored form.
     pub(crate) fn of(value: &GetValue, large: Option<Fingerprint>, rule: MergeRule) -> Held {
         let stored = value.value.clone();
-        let about = without_incomplete_tag(value.about.clone());
+        let about = without_incomplete_tag(value.about.clone()).without_lock();
         Held { stored, large, expires_at_ms: value.expires_at_ms, plain: rule.is_plain(), about }
     }
 

@@ -1,4 +1,4 @@
-//! Planted bugs of backup, restore and mirror, which `tests/backup/randomised` and `tests/backup/test_encryption.py` must find.
+//! Planted bugs of backup, restore and mirror, which the tests in `tests/backup` must find.
 //!
 //! With the `planted` feature, the environment variable `KVORUM_PLANTED` arms one by its name. Without it, the compiler removes their code.
 
@@ -34,6 +34,10 @@ pub(super) enum Planted {
     PlaintextAccepted,
     /// Bug 537: a restore makes revoked tokens valid.
     RevocationsIgnored,
+    /// Bug 568: every restore adds the wanted value again above a protected version.
+    ProtectedAddedAgain,
+    /// Bug 569: a copy keeps the lock that its version had when it was first copied.
+    ExtensionNotCopied,
 }
 
 impl Planted {
@@ -54,6 +58,8 @@ impl Planted {
             Planted::FormatHidden => "535-format-hidden",
             Planted::PlaintextAccepted => "536-plaintext-accepted",
             Planted::RevocationsIgnored => "537-revocations-ignored",
+            Planted::ProtectedAddedAgain => "568-protected-added-again",
+            Planted::ExtensionNotCopied => "569-extension-not-copied",
         }
     }
 

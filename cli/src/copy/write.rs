@@ -12,6 +12,7 @@ pub(crate) mod fingerprint;
 mod history;
 mod missing;
 pub(super) mod pieces;
+mod protected;
 pub(super) mod target;
 pub(super) mod value;
 
@@ -115,6 +116,8 @@ pub(crate) struct KeyWrite<'a> {
     keeps_lost_version: bool,
     /// See [`target::Written::keeps_gap`].
     keeps_gap: bool,
+    /// See [`target::Written::keeps_protected`].
+    keeps_protected: bool,
     /// The wanted version that this attempt, or an earlier one, has last stored as the newest.
     added_newest: Option<Dot>,
 }
@@ -136,6 +139,7 @@ impl<'a> KeyWrite<'a> {
             lost: Vec::new(),
             keeps_lost_version: false,
             keeps_gap: false,
+            keeps_protected: false,
             added_newest: None,
         }
     }

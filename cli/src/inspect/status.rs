@@ -9,6 +9,7 @@ use kvorum_protocol::message::{DiskRoom, PeerStatus, TaskKind, TaskStatus};
 use kvorum_ring::{Layout, NodeId};
 use serde_json::{Value, json};
 
+use crate::admin::encryption;
 use crate::connect::connect;
 use crate::inspect::tasks;
 use crate::state::health::{Health, NodeHealth, Trouble};
@@ -17,6 +18,7 @@ use crate::state::long_histories;
 use crate::state::machines::MachineTolerance;
 use crate::state::progress::{NodeProgress, Progress, Role};
 use crate::state::quorums::UnmetQuorum;
+use crate::state::quotas;
 use crate::terminal::args::ConnectionArguments;
 use crate::terminal::exit_code::ExitCode;
 use crate::terminal::failure::Outcome;
@@ -58,6 +60,9 @@ pub(crate) async fn run(connection: &ConnectionArguments, output: Output) -> Out
     if let Some(tolerance) = machine_tolerance(&topology, &health) {
         output.line(&tolerance.line())?;
     }
+    if let Some(line) = encryption::status_line(&health) {
+        output.line(&line)?;
+    }
     let large = health.large_values();
     if large != Totals::default() {
         let is_counted =
@@ -91,6 +96,9 @@ pub(crate) async fn run(connection: &ConnectionArguments, output: Output) -> Out
     if let Some(warning) = long_histories::warning(&long_histories::of(&health)) {
         output.line(&style.warn(&warning))?;
     }
+    for warning in quotas::warnings(&client).await {
+        output.line(&style.warn(&warning))?;
+    }
     output.line(&summary(&health, style))?;
     if output.is_verbose() && health.partitions.below_quorum > 0 {
         let named: Vec<String> =
@@ -115,6 +123,7 @@ pub(super) fn document(topology: &Topology, health: &Health) -> Value {
         "large_value_tolerance": survival(topology, health),
         "machine_tolerance": machine_tolerance(topology, health),
         "catalog": health.catalog_state().map(catalog_name),
+        "requires_encryption": encryption::is_required(health),
         "long_histories": Vec::from_iter(long_histories::of(health).into_iter().map(long_histories::json)),
         "unmet_quorums": health.unmet_quorums.iter().map(UnmetQuorum::json).collect::<Vec<_>>(),
     })

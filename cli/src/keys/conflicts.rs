@@ -413,7 +413,7 @@ async fn resolve(options: &ResolveArguments, output: Output) -> Outcome<ExitCode
     let key = &options.key.key;
     let description = chosen.and_then(|chosen| chosen.about.description.clone());
     let request = put::store(&bucket, key, content, bytes, output).context(context);
-    let request = request.about(About { written_ms: None, description });
+    let request = request.about(About { description, ..About::default() });
     let request = match chosen.map(|chosen| chosen.expires_at_ms) {
         Some(Some(at_ms)) => request.expires_at_ms(at_ms),
         // A value that never expires must not get the bucket's time to live.

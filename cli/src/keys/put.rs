@@ -13,7 +13,7 @@ use kvorum_client::large::{Progress, PutFromRequest};
 use kvorum_client::{Bucket, Client, Config, ErrorKind, OperationError, PutError};
 use kvorum_protocol::limits::PART_BYTES;
 use kvorum_protocol::message::{ArgumentKind, GetDone, PutDone, RequestError};
-use kvorum_protocol::{About, BucketName, Context, Key};
+use kvorum_protocol::{About, BucketName, Context, Key, Lock};
 use serde_json::{Value, json};
 
 use crate::connect::request::{Access, Write, check_consensus, check_rule};
@@ -26,6 +26,7 @@ use crate::terminal::failure::{Failure, Outcome};
 use crate::terminal::files::is_standard;
 use crate::terminal::output::{Output, units};
 use crate::terminal::progress::ByteProgress;
+use crate::terminal::retention::GivenRetention;
 use crate::terminal::standard_streams;
 
 pub(crate) const PUT_EXAMPLES: &str = "\
@@ -69,6 +70,12 @@ pub(crate) struct PutArguments {
     /// Time to live: 90s, 12h, 30d or never [default: from the bucket]
     #[arg(long, value_name = "DURATION", value_parser = ttl)]
     ttl: Option<Duration>,
+    /// With Object Lock: protect the version, as in compliance:30d or governance:2030-01-31 [default: from the bucket]
+    #[arg(long, value_name = "MODE:UNTIL", value_parser = GivenRetention::parse)]
+    retain: Option<GivenRetention>,
+    /// With Object Lock: protect the version until the hold is lifted
+    #[arg(long)]
+    legal_hold: bool,
     #[command(flatten)]
     about: AboutArguments,
     #[command(flatten)]
@@ -167,6 +174,8 @@ pub(crate) async fn run(options: &PutArguments, output: Output) -> Outcome<ExitC
     if let Replacing::Revision(_) = options.replacing() {
         check_consensus(&client, bucket)?;
     }
+    let retention = options.retain.map(|it| it.at(client.time_ms())).transpose()?;
+    let about = about.with_lock(Lock { retention, hold: options.legal_hold });
     let bucket = client.bucket_named(bucket.clone());
     let request = store(&bucket, key, content, source.bytes(), output).about(about);
     let mut request = request.with(&options.write);

@@ -15,6 +15,7 @@ use crate::terminal::encoding::{bytes_text, key_json, key_text, merge};
 use crate::terminal::exit_code::ExitCode;
 use crate::terminal::failure::{Failure, Outcome};
 use crate::terminal::output::{Align, Output, Table, units};
+use crate::terminal::retention::lock_json;
 
 pub(crate) const STAT_EXAMPLES: &str = "\
 Examples:
@@ -194,11 +195,15 @@ pub(super) fn known_json(value: &GetValue) -> Value {
 pub(super) fn about_json(about: &About) -> Value {
     let description = about.description.as_deref().cloned().unwrap_or_default();
     let tags = description.tags.into_iter().map(|tag| (tag.name, Value::String(tag.value)));
-    json!({
+    let mut document = json!({
         "written_ms": about.written_ms,
         "content_type": description.content_type,
         "tags": tags.collect::<Map<String, Value>>(),
-    })
+    });
+    if about.lock.is_some() {
+        document["lock"] = lock_json(about.lock());
+    }
+    document
 }
 
 #[cfg(test)]
@@ -214,7 +219,7 @@ mod tests {
     fn each_sibling_has_a_line_and_a_missing_key_a_failure() {
         let tags = [("year".to_owned(), "2024".to_owned())];
         let description = Some(Box::new(Description::of_tags(tags)));
-        let about = About { written_ms: Some(0), description };
+        let about = About { written_ms: Some(0), description, lock: None };
         let value = |text| GetValue::new(Dot::new(Actor(7), 1), Bytes::from_static(text));
         let values = vec![GetValue { about, ..value(b"four") }, value(b"")];
         let done = |values| GetDone {

@@ -1,4 +1,4 @@
-//! `kv versions`: lists and removes the versions of keys. `kv get --revision` reads one.
+//! `kv versions`: lists, locks and removes the versions of keys. `kv get --revision` reads one.
 
 use std::ffi::OsString;
 use std::os::unix::ffi::OsStringExt;
@@ -12,11 +12,13 @@ use serde_json::{Value, json};
 
 use crate::connect::{connect, explain};
 use crate::keys::stat::known_json;
+use crate::keys::version_locks::{self, HoldArguments, RetainArguments};
 use crate::terminal::args::{ConnectionArguments, KeyArguments};
 use crate::terminal::encoding::{key_json, key_text, merge};
 use crate::terminal::exit_code::ExitCode;
 use crate::terminal::failure::{Failure, Outcome};
 use crate::terminal::output::{Align, Output, Table, units};
+use crate::terminal::retention::lock_text;
 
 /// The subcommands of `kv versions`.
 #[derive(Debug, Clone, Subcommand)]
@@ -40,9 +42,18 @@ pub(crate) enum VersionsVerb {
         /// The version's revision
         #[arg(long, value_name = "NUMBER")]
         revision: u64,
+        /// Remove it even under a retention in governance mode; needs the right unlock
+        #[arg(long)]
+        bypass_governance: bool,
         #[command(flatten)]
         connection: ConnectionArguments,
     },
+    /// Protect a version until a date (in a bucket with --object-lock)
+    #[command(after_help = version_locks::RETAIN_EXAMPLES)]
+    Retain(RetainArguments),
+    /// Protect a version until its legal hold is lifted (in a bucket with --object-lock)
+    #[command(after_help = version_locks::HOLD_EXAMPLES)]
+    Hold(HoldArguments),
 }
 
 const LIST_EXAMPLES: &str = "\
@@ -77,11 +88,20 @@ pub(crate) async fn run(verb: VersionsVerb, output: Output) -> Outcome<ExitCode>
             )
             .await?;
         }
-        VersionsVerb::Delete { key: KeyArguments { key, bucket }, revision, connection } => {
+        VersionsVerb::Retain(options) => return version_locks::retain(&options, output).await,
+        VersionsVerb::Hold(options) => return version_locks::hold(&options, output).await,
+        VersionsVerb::Delete {
+            key: KeyArguments { key, bucket },
+            revision,
+            bypass_governance,
+            connection,
+        } => {
+            let edit =
+                if bypass_governance { VersionEdit::RemoveBypassing } else { VersionEdit::Remove };
             let client = connect(&connection, output).await?;
             let removed = client
                 .bucket_named(bucket)
-                .edit_version(key.to_bytes(), revision, VersionEdit::Remove, None)
+                .edit_version(key.to_bytes(), revision, edit, None)
                 .await;
             removed.map_err(|error| {
                 explain::operation(
@@ -134,12 +154,13 @@ fn table(items: &[KeyVersions]) -> Table {
                 (false, _) => "noncurrent",
             };
             let written = version.value.about.written_ms.map(units::date).unwrap_or_default();
+            let lock = lock_text(version.value.about.lock());
             table.row(vec![
                 key_text(key),
                 version.revision().to_string(),
                 units::bytes(version.value.size()),
                 written,
-                state.into(),
+                if lock.is_empty() { state.into() } else { format!("{state}, {lock}") },
             ]);
         }
     }

@@ -960,6 +960,8 @@ pub(crate) mod tests {
             state: super::CatalogState::Active,
             revision: 1,
             conflicts: vec![NodeId(1), NodeId(2)],
+            requires_encryption: false,
+            encryption: None,
         }));
         assert_eq!(Health::evaluate(&topology(), None, &[], answers).partitions.healthy, 0);
     }
@@ -1188,8 +1190,13 @@ pub(crate) mod tests {
         assert_eq!(evaluated(answers.clone()).0, ExitCode::BelowQuorum);
         status(&mut answers, 3).node.disk = DiskRoom::Enough;
         let (state, conflicts) = (CatalogState::Stalled, Vec::new());
-        status(&mut answers, 3).catalog =
-            Some(Box::new(CatalogStatus { state, revision: 1, conflicts }));
+        status(&mut answers, 3).catalog = Some(Box::new(CatalogStatus {
+            state,
+            revision: 1,
+            conflicts,
+            requires_encryption: false,
+            encryption: None,
+        }));
         assert_eq!(evaluated(answers).0, ExitCode::BelowQuorum);
     }
 }

@@ -12,6 +12,8 @@ use clap::error::ErrorKind;
 use clap::{ArgMatches, Args, Command, FromArgMatches};
 use kvorum_client::Endpoint;
 use kvorum_protocol::{BucketName, Context, Key, OperationId};
+use time::OffsetDateTime;
+use time::format_description::well_known::Rfc3339;
 
 use crate::terminal::encoding::{from_base64, quoted};
 use crate::terminal::failure::{Failure, Outcome};
@@ -250,6 +252,33 @@ pub(crate) fn duration_in(
     ms.filter(|ms| range_ms.contains(ms))
         .map(Duration::from_millis)
         .ok_or_else(|| format!("write a whole number and a unit (ms, s, m, h or d), {in_words}"))
+}
+
+/// Parses a time in UTC into milliseconds since 1970. A day, a minute or a second includes its end.
+pub(crate) fn end_of_time(text: &str) -> Option<u64> {
+    let text = text.replacen(' ', "T", 1);
+    // The parser takes any character after the day for a `T`, even the sign of an offset.
+    if text.as_bytes().get(10).is_some_and(|it| !it.eq_ignore_ascii_case(&b'T')) {
+        return None;
+    }
+    let completed = ["", "Z", ":59Z", "T23:59:59Z"].map(|end| format!("{text}{end}"));
+    let time = completed.iter().find_map(|it| OffsetDateTime::parse(it, &Rfc3339).ok())?;
+    Some(u64::try_from(time.unix_timestamp()).ok()? * 1_000 + 999)
+}
+
+/// A value, or the word `none`.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct OrNone<T>(pub(crate) Option<T>);
+
+pub(crate) fn or_none<T>(
+    parse: fn(&str) -> Result<T, String>,
+) -> impl Fn(&str) -> Result<OrNone<T>, String> + Clone {
+    move |text| match text {
+        "none" => Ok(OrNone(None)),
+        _ => parse(text)
+            .map(|value| OrNone(Some(value)))
+            .map_err(|advice| format!("{advice}; or none")),
+    }
 }
 
 /// Parses a timeout or the length of a run: `250ms`, `1h`.

@@ -31,7 +31,7 @@ pub(crate) enum ExitCode {
     Degraded = 10,
     /// `kv status`: for some partition no owner reaches a majority of the owners.
     BelowQuorum = 11,
-    /// `kv stats`, `kv top --once`, `kv hints`, `kv tombstones`, `kv key why`, `kv conflicts`: some node did not answer. The other nodes'
+    /// `kv stats`, `kv top --once`, `kv hints`, `kv tombstones`, `kv key why`, `kv conflicts`, `kv bucket usage`: some node did not answer. The other nodes'
     /// replies are printed.
     SomeSilent = 12,
     /// `kv bench overload`: a criterion failed, or the run is inconclusive.

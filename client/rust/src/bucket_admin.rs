@@ -1,4 +1,4 @@
-//! Creates, changes, empties and deletes buckets.
+//! Creates, changes, empties and deletes buckets, and reports their usage.
 //!
 //! A majority of the members decides every change, and confirms every list. Only [`Client::local_buckets`] works without one.
 
@@ -10,7 +10,7 @@ use kvorum_protocol::limits::DEADLINE_MAX_MS;
 use kvorum_protocol::limits::INLINE_VALUE_BYTES;
 use kvorum_protocol::message::{
     Bucket as BucketDescription, BucketRequest, BucketSet, BucketSettings, Buckets, CatalogList,
-    KeyVersions, Nothing, Request, Response,
+    KeyVersions, Nothing, Quota, QuotaSet, Request, RequestOptions, Response, UsageAsk, UsageDone,
 };
 use kvorum_protocol::{BucketName, ErrorClass, MergeRule, RequestError, VersionEdit, Versioning};
 use tokio::task::JoinSet;
@@ -19,7 +19,7 @@ use tokio::time::{Instant, sleep, timeout};
 use crate::bucket::Bucket;
 use crate::call::{Call, Reply, only};
 use crate::client::Client;
-use crate::error::OperationError;
+use crate::error::{ErrorKind, OperationError};
 use crate::limits;
 use crate::pages::Pages;
 
@@ -151,6 +151,33 @@ impl Client {
         Ok(reply)
     }
 
+    /// What one bucket holds, or every bucket that the caller can see. It reads the nodes' counters, not keys.
+    ///
+    /// # Errors
+    /// [`OperationError`].
+    pub async fn usage(
+        &self,
+        bucket: Option<BucketName>,
+    ) -> Result<Reply<UsageDone>, OperationError> {
+        let request = Request::Usage(UsageAsk {
+            bucket,
+            options: RequestOptions::new(Client::draw_operation()),
+        });
+        self.ask_any(request, false, only!(Response::Usage)).await
+    }
+
+    /// Replaces a bucket's quota; the default removes it. Operator only.
+    ///
+    /// # Errors
+    /// [`OperationError`].
+    pub async fn set_quota(
+        &self,
+        name: BucketName,
+        quota: Quota,
+    ) -> Result<Reply<Buckets>, OperationError> {
+        self.buckets(Request::QuotaSet(QuotaSet { name, quota }), true).await
+    }
+
     /// Deletes an empty bucket, and aborts its uploads. [`Bucket::clear`] empties one. The name is free at once, and a new bucket
     /// of that name inherits nothing.
     ///
@@ -213,9 +240,21 @@ impl Bucket {
     /// **Permanently deletes all keys with all their versions.** Calls `progress` after each key.
     ///
     /// # Errors
-    /// [`OperationError`]. Some keys may be deleted; call it again for the rest.
+    /// [`OperationError`]. Some keys may be deleted; call it again for the rest. If a version is [protected](Bucket::first_protected) at
+    /// the start, the error is [`Locked`](RequestError::Locked), and nothing is deleted.
     pub async fn clear(&self, mut progress: impl FnMut()) -> Result<(), OperationError> {
-        let rule = self.client.settings_of(&self.name).await?.rule;
+        let BucketSettings { rule, lock, .. } = self.client.settings_of(&self.name).await?;
+        if lock.is_some()
+            && let Some(Reply { node, .. }) = self.first_protected().await?
+        {
+            let kind = ErrorKind::Answered { node, error: RequestError::Locked };
+            return Err(OperationError {
+                operation: Client::draw_operation(),
+                attempts: 1,
+                retried: false,
+                kind,
+            });
+        }
         let fetch = |after| self.list(Bytes::new()).resume(after).send_versions(true);
         let mut pages = Pages::new();
         while let Some(page) = pages.next(fetch).await? {
@@ -232,6 +271,30 @@ impl Bucket {
             }
         }
         Ok(())
+    }
+
+    /// The first key that has versions with a legal hold or a running retention, and those versions. It may list the whole bucket.
+    ///
+    /// # Errors
+    /// [`OperationError`].
+    pub async fn first_protected(&self) -> Result<Option<Reply<KeyVersions>>, OperationError> {
+        let fetch = |after| self.list(Bytes::new()).resume(after).send_versions(true);
+        let mut pages = Pages::new();
+        while let Some(mut page) = pages.next(fetch).await? {
+            let now_ms = self.client.time_ms();
+            for mut item in std::mem::take(&mut page.answer.items) {
+                item.versions.retain(|version| version.value.about.lock().protects(now_ms));
+                if !item.versions.is_empty() {
+                    return Ok(Some(Reply {
+                        answer: item,
+                        node: page.node,
+                        attempts: page.attempts,
+                        operation: page.operation,
+                    }));
+                }
+            }
+        }
+        Ok(None)
     }
 
     async fn clear_key(self, rule: MergeRule, item: KeyVersions) -> Result<(), OperationError> {

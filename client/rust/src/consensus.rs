@@ -43,7 +43,7 @@ impl Bucket {
             // The S3 gateway's tags describe the old bytes.
             let description = old.and_then(|old| old.about.retagged(":", &[]).description);
             let put = self.put(key.clone(), function(old.map(|old| &old.value[..])));
-            let put = put.about(About { written_ms: None, description });
+            let put = put.about(About { description, ..About::default() });
             match put.if_revision(read.revision()).send().await {
                 Err(error) if error.failed_at_revision().is_some() && Instant::now() < end => {}
                 result => return result,

@@ -16,6 +16,24 @@
 //! # Ok(())
 //! # }
 //! ```
+//!
+//! In a bucket with [Object Lock](kvorum_protocol::lock), a version can have a retention and a legal hold:
+//!
+//! ```no_run
+//! # async fn example(client: kvorum_client::Client) -> Result<(), Box<dyn std::error::Error>> {
+//! use kvorum_protocol::{About, Lock, Retention, RetentionMode, VersionEdit};
+//!
+//! let ledger = client.bucket("ledger")?;
+//! let until_ms = client.time_ms() + 30 * 86_400_000;
+//! let retention = Some(Retention { mode: RetentionMode::Compliance, until_ms });
+//! let about = About::default().with_lock(Lock { retention, hold: false });
+//! let revision = ledger.put("january", "closed").about(about).send().await?.revision();
+//!
+//! ledger.edit_version("january", revision, VersionEdit::Hold { hold: true }, None).await?;
+//! assert!(ledger.edit_version("january", revision, VersionEdit::Remove, None).await.is_err());
+//! # Ok(())
+//! # }
+//! ```
 
 use bytes::Bytes;
 use kvorum_protocol::VersionEdit;
@@ -43,10 +61,11 @@ impl Bucket {
         settings.read(self, request, only!(Response::Versions)).send().await
     }
 
-    /// Permanently removes a version, or changes its tags. `condition` is the revision that the current value must have, or 0 for none.
+    /// Permanently removes a version, or changes its tags or its lock. `condition` is the revision that the current value must have, or 0 for none.
     ///
     /// # Errors
-    /// [`OperationError`]; [`NoSuchVersion`](kvorum_protocol::RequestError::NoSuchVersion) if the key does not have it.
+    /// [`OperationError`]; [`NoSuchVersion`](kvorum_protocol::RequestError::NoSuchVersion) if the key does not have it;
+    /// [`Locked`](kvorum_protocol::RequestError::Locked) if its lock forbids the edit.
     pub async fn edit_version(
         &self,
         key: impl Into<Bytes>,

@@ -7,10 +7,13 @@ mod content;
 mod copy;
 pub(crate) mod cors;
 mod delete;
+pub(crate) mod encryption;
 pub(crate) mod lifecycle;
 pub(crate) mod list;
+pub(crate) mod lock;
 pub(crate) mod multipart;
-mod read;
+mod policy;
+pub(crate) mod read;
 mod tagging;
 mod write;
 
@@ -51,6 +54,11 @@ async fn serve<I, O, F: Future<Output = S3Result<O>>>(
     Err(without_controls(Box::pin(gateway.catalog.correct(&known, error)).await))
 }
 
+/// Whether a change of a bucket can get past the check of rights, so that the audit log needs its start.
+async fn may_administer(call: &Call, bucket: &str) -> bool {
+    call.is_granted(bucket, Need::Admin) || call.bucket(bucket, Need::Admin).await.is_ok()
+}
+
 /// Lists the calls with their functions: first those for objects and those that only read, then the changes of buckets, which the audit log
 /// records, some with a function for its detail. Last come the settings that no bucket has, each with S3's error for that or `None`.
 macro_rules! calls {
@@ -73,7 +81,7 @@ macro_rules! calls {
 
             $(async fn $change(&self, request: S3Request<dto::$wanted>) -> S3Result<S3Response<dto::$changed>> {
                 let (call, input) = Call::of(&self.0, request)?;
-                let started = call.is_granted(&input.bucket, Need::Admin).then(|| {
+                let started = may_administer(&call, &input.bucket).await.then(|| {
                     Entry::of_call(&call, &input.bucket) $(.with_detail($changer::$describe(&call, &input)))? .start()
                 });
                 let tracked = call.tracked.clone();
@@ -110,16 +118,25 @@ calls! {
     cors::get_bucket_cors(GetBucketCorsInput) -> GetBucketCorsOutput => send_document;
     delete::delete_object(DeleteObjectInput) -> DeleteObjectOutput;
     delete::delete_objects(DeleteObjectsInput) -> DeleteObjectsOutput => send_document;
+    encryption::get_bucket_encryption(GetBucketEncryptionInput) -> GetBucketEncryptionOutput;
     lifecycle::get_bucket_lifecycle_configuration(GetBucketLifecycleConfigurationInput) -> GetBucketLifecycleConfigurationOutput => send_document;
     list::list_objects(ListObjectsInput) -> ListObjectsOutput => send_document;
     list::list_objects_v2(ListObjectsV2Input) -> ListObjectsV2Output => send_document;
     list::list_object_versions(ListObjectVersionsInput) -> ListObjectVersionsOutput => send_document;
     list::list_multipart_uploads(ListMultipartUploadsInput) -> ListMultipartUploadsOutput => send_document;
+    lock::get_object_lock_configuration(GetObjectLockConfigurationInput) -> GetObjectLockConfigurationOutput;
+    lock::get_object_retention(GetObjectRetentionInput) -> GetObjectRetentionOutput;
+    lock::put_object_retention(PutObjectRetentionInput) -> PutObjectRetentionOutput;
+    lock::get_object_legal_hold(GetObjectLegalHoldInput) -> GetObjectLegalHoldOutput;
+    lock::put_object_legal_hold(PutObjectLegalHoldInput) -> PutObjectLegalHoldOutput;
     multipart::create_multipart_upload(CreateMultipartUploadInput) -> CreateMultipartUploadOutput;
     multipart::upload_part(UploadPartInput) -> UploadPartOutput;
     multipart::list_parts(ListPartsInput) -> ListPartsOutput => send_document;
     multipart::abort_multipart_upload(AbortMultipartUploadInput) -> AbortMultipartUploadOutput;
     complete::complete_multipart_upload(CompleteMultipartUploadInput) -> CompleteMultipartUploadOutput;
+    policy::get_bucket_policy(GetBucketPolicyInput) -> GetBucketPolicyOutput;
+    policy::get_bucket_policy_status(GetBucketPolicyStatusInput) -> GetBucketPolicyStatusOutput;
+    policy::get_public_access_block(GetPublicAccessBlockInput) -> GetPublicAccessBlockOutput;
     read::get_object(GetObjectInput) -> GetObjectOutput;
     read::head_object(HeadObjectInput) -> HeadObjectOutput;
     read::get_object_attributes(GetObjectAttributesInput) -> GetObjectAttributesOutput;
@@ -135,18 +152,20 @@ calls! {
     bucket::put_bucket_versioning(PutBucketVersioningInput) -> PutBucketVersioningOutput, describe_versioning;
     cors::put_bucket_cors(PutBucketCorsInput) -> PutBucketCorsOutput;
     cors::delete_bucket_cors(DeleteBucketCorsInput) -> DeleteBucketCorsOutput;
+    encryption::put_bucket_encryption(PutBucketEncryptionInput) -> PutBucketEncryptionOutput;
+    encryption::delete_bucket_encryption(DeleteBucketEncryptionInput) -> DeleteBucketEncryptionOutput;
     lifecycle::put_bucket_lifecycle_configuration(PutBucketLifecycleConfigurationInput) -> PutBucketLifecycleConfigurationOutput;
     lifecycle::delete_bucket_lifecycle(DeleteBucketLifecycleInput) -> DeleteBucketLifecycleOutput;
+    lock::put_object_lock_configuration(PutObjectLockConfigurationInput) -> PutObjectLockConfigurationOutput, describe_setting;
+    policy::put_bucket_policy(PutBucketPolicyInput) -> PutBucketPolicyOutput;
+    policy::delete_bucket_policy(DeleteBucketPolicyInput) -> DeleteBucketPolicyOutput;
+    policy::put_public_access_block(PutPublicAccessBlockInput) -> PutPublicAccessBlockOutput, describe_block;
+    policy::delete_public_access_block(DeletePublicAccessBlockInput) -> DeletePublicAccessBlockOutput;
     tagging::put_bucket_tagging(PutBucketTaggingInput) -> PutBucketTaggingOutput;
     tagging::delete_bucket_tagging(DeleteBucketTaggingInput) -> DeleteBucketTaggingOutput;
     ---
-    get_bucket_policy(GetBucketPolicyInput) -> GetBucketPolicyOutput = Some("NoSuchBucketPolicy");
-    get_bucket_policy_status(GetBucketPolicyStatusInput) -> GetBucketPolicyStatusOutput = Some("NoSuchBucketPolicy");
-    get_bucket_encryption(GetBucketEncryptionInput) -> GetBucketEncryptionOutput = Some("ServerSideEncryptionConfigurationNotFoundError");
     get_bucket_website(GetBucketWebsiteInput) -> GetBucketWebsiteOutput = Some("NoSuchWebsiteConfiguration");
     get_bucket_replication(GetBucketReplicationInput) -> GetBucketReplicationOutput = Some("ReplicationConfigurationNotFoundError");
-    get_object_lock_configuration(GetObjectLockConfigurationInput) -> GetObjectLockConfigurationOutput = Some("ObjectLockConfigurationNotFoundError");
-    get_public_access_block(GetPublicAccessBlockInput) -> GetPublicAccessBlockOutput = Some("NoSuchPublicAccessBlockConfiguration");
     get_bucket_ownership_controls(GetBucketOwnershipControlsInput) -> GetBucketOwnershipControlsOutput = Some("OwnershipControlsNotFoundError");
     get_bucket_logging(GetBucketLoggingInput) -> GetBucketLoggingOutput = None;
     get_bucket_notification_configuration(GetBucketNotificationConfigurationInput) -> GetBucketNotificationConfigurationOutput = None;

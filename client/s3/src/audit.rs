@@ -1,4 +1,4 @@
-//! The gateway's audit log: changes of buckets and ACLs, removed versions, each object of `DeleteObjects`, and refusals.
+//! The gateway's audit log: changes of buckets, ACLs and locks, removed versions, each object of `DeleteObjects`, and refusals.
 //!
 //! The lines have the same target, outcomes and fields as a node's, which knows only the gateway and not its S3 keys. Their `id` is the
 //! request's, as in the access log. No line has the query, because that of a presigned URL is a credential.

@@ -5,26 +5,26 @@
 //! a gateway without a majority keeps serving those that it knows.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
 use kvorum_client::{Bucket, Client, ErrorKind, OperationError, has_catalog, pinned_names};
 use kvorum_protocol::access::S3Role;
-use kvorum_protocol::message::{Bucket as BucketDescription, ListedToken, PutDone};
+use kvorum_protocol::message::{Bucket as BucketDescription, ListedToken, PutDone, StatusDone};
 use kvorum_protocol::{
-    BucketName, BucketSettings, MergeRule, RequestError, Rights, S3_STATE_BUCKETS, TokenId,
+    BucketLock, BucketName, BucketSettings, MergeRule, RequestError, S3_STATE_BUCKETS, TokenId,
     Versioning, codec,
 };
-use s3s::dto::{
-    BucketLifecycleConfiguration, CORSConfiguration, CORSRule, LifecycleRule, Tag, Tagging,
-};
-use s3s::{S3Error, S3ErrorCode, S3Result, s3_error, xml};
+use s3s::{S3Error, S3ErrorCode, S3Result, s3_error};
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, timeout};
 
+use crate::configuration::{
+    Configuration, Stored, configuration_key, decode, is_default_configuration,
+};
 use crate::error::{StartError, require, translate};
 use crate::limits;
-use crate::xml::is_forbidden;
 
 /// The bucket for the gateways' own records. S3 cannot name it, because of the underscore.
 pub const STATE_BUCKET: &str = S3_STATE_BUCKETS[0];
@@ -48,6 +48,8 @@ pub(crate) struct Catalog {
     /// Signals that a node's copy differs from what a majority has confirmed.
     is_doubted: Notify,
     configurations: Mutex<BTreeMap<BucketName, (Instant, Arc<Configuration>)>>,
+    /// A node has reported that the cluster requires encrypted disks. That never ends.
+    is_encrypted: AtomicBool,
 }
 
 /// The keys and buckets as the cluster has listed them.
@@ -111,81 +113,6 @@ impl S3Bucket {
     }
 }
 
-/// The key of a bucket's S3 configuration in [`STATE_BUCKET`]. A later bucket of the same name has another one.
-pub fn configuration_key(name: &BucketName, settings: &BucketSettings) -> String {
-    format!("bucket/{name}/{}", settings.state.unwrap_or_default().created_ms)
-}
-
-/// The stored configuration for the time in which a bucket has objects from under both the `old` and the `new` one. It is the new one, but
-/// has an ACL and lifecycle rules only if both agree on them.
-pub fn interim_configuration(old: &[u8], new: &Bytes) -> Bytes {
-    let (before, after) = (decode(Some(old)), decode(Some(new)));
-    let mut interim = after.clone();
-    if before.public != after.public {
-        interim.public = Rights::default();
-    }
-    if before.lifecycle != after.lifecycle {
-        interim.lifecycle.clear();
-    }
-    if interim == after { new.clone() } else { codec::encode(&interim) }
-}
-
-/// Whether a stored configuration sets nothing.
-pub fn is_default_configuration(stored: &[u8]) -> bool {
-    let Stored { public, cors, lifecycle, tagging, .. } = decode(Some(stored));
-    let has_tags = from_xml(&tagging).is_some_and(|it: Tagging| !it.tag_set.is_empty());
-    public == Rights::NONE && cors.is_empty() && lifecycle.is_empty() && !has_tags
-}
-
-/// Whether the `new` stored configuration has lifecycle rules, and other ones than the `old`.
-pub fn brings_lifecycle_rules(old: &[u8], new: &[u8]) -> bool {
-    let rules = decode(Some(new)).lifecycle;
-    !rules.is_empty() && rules != decode(Some(old)).lifecycle
-}
-
-/// Whether both stored configurations have lifecycle rules, and the same ones.
-pub fn keeps_lifecycle_rules(old: &[u8], new: &[u8]) -> bool {
-    let rules = decode(Some(new)).lifecycle;
-    !rules.is_empty() && rules == decode(Some(old)).lifecycle
-}
-
-/// Whether the `found` stored configuration has a public ACL, and another one than `other`.
-pub fn has_other_public_acl(found: &[u8], other: &[u8]) -> bool {
-    let public = decode(Some(found)).public;
-    public != Rights::default() && public != decode(Some(other)).public
-}
-
-/// Whether the `new` stored configuration ends the `old` one's lifecycle rules or its public ACL.
-pub fn ends_rules_or_acl(old: &[u8], new: &[u8]) -> bool {
-    let rules = decode(Some(old)).lifecycle;
-    let ends_rules = !rules.is_empty() && rules != decode(Some(new)).lifecycle;
-    ends_rules || has_other_public_acl(old, new)
-}
-
-kvorum_protocol::wire_struct! {
-    /// A bucket's configuration as it is stored. The documents are S3's XML, and empty if they are not set.
-    #[derive(Default)]
-    pub(crate) struct Stored {
-        pub(crate) public: Rights,
-        pub(crate) cors: Bytes,
-        pub(crate) lifecycle: Bytes,
-        pub(crate) tagging: Bytes,
-        pub(crate) transitions_small_objects: bool = false,
-    }
-}
-
-/// A bucket's configuration.
-#[derive(Default)]
-pub(crate) struct Configuration {
-    created_ms: u64,
-    /// What its canned ACL allows everyone.
-    pub(crate) public: Rights,
-    pub(crate) cors: Vec<CORSRule>,
-    pub(crate) lifecycle: Vec<LifecycleRule>,
-    pub(crate) tags: Vec<Tag>,
-    pub(crate) transitions_small_objects: bool,
-}
-
 /// Adds why the first node could not be reached, such as a refused certificate.
 fn with_cause(error: &OperationError) -> String {
     if let ErrorKind::NoNode(causes) = &error.kind
@@ -197,10 +124,11 @@ fn with_cause(error: &OperationError) -> String {
 }
 
 impl Catalog {
-    pub(crate) async fn open(client: Client) -> Result<Catalog, StartError> {
+    /// A catalog that knows nothing yet.
+    pub(crate) fn new(client: Client) -> Catalog {
         let state = client.bucket(STATE_BUCKET).expect("a bucket name");
         let wide_state = client.bucket(S3_STATE_BUCKETS[1]).expect("a bucket name");
-        let catalog = Catalog {
+        Catalog {
             client,
             state,
             wide_state,
@@ -210,12 +138,19 @@ impl Catalog {
             refreshing: tokio::sync::Mutex::default(),
             is_doubted: Notify::new(),
             configurations: Mutex::default(),
-        };
+            is_encrypted: AtomicBool::new(false),
+        }
+    }
+
+    pub(crate) async fn open(client: Client) -> Result<Catalog, StartError> {
+        let catalog = Catalog::new(client);
         catalog.poll().await?;
         catalog.confirm().await;
+        // If this fails, the gateway learns it from the next member that it asks.
+        let _ = catalog.confirm_encryption().await;
         let name = catalog.state.name();
         if !catalog.client.topology().is_consensus(name)
-            && let Err(error) = catalog.create(name).await
+            && let Err(error) = catalog.create(name, false).await
             && error.refusal() != Some(&RequestError::BucketExists)
         {
             return Err(error.into());
@@ -227,7 +162,11 @@ impl Catalog {
         Ok(catalog)
     }
 
-    pub(crate) async fn create(&self, name: &BucketName) -> Result<(), OperationError> {
+    pub(crate) async fn create(
+        &self,
+        name: &BucketName,
+        has_object_lock: bool,
+    ) -> Result<(), OperationError> {
         // Nodes with new disks would start a second catalog for this bucket. They confirm no list until the first one is back.
         if has_catalog(lock(&self.known).lists.buckets.iter().map(|bucket| &bucket.settings)) {
             self.refresh().await?;
@@ -236,6 +175,10 @@ impl Catalog {
             BucketSettings { rule: MergeRule::Consensus, ..BucketSettings::default() };
         if name == self.wide_state.name() {
             settings = settings.with_n(WIDE_N).expect("a replication factor");
+        }
+        if has_object_lock {
+            settings = settings.with_versioning(Versioning::Enabled);
+            settings.lock = Some(BucketLock::default());
         }
         let made = self.client.create_bucket(name.clone(), settings).await?;
         self.client.await_bucket(name, made.buckets.first().map(|it| &it.settings)).await;
@@ -252,7 +195,7 @@ impl Catalog {
         if self.is_wide(bucket) { vec![&self.state, &self.wide_state] } else { vec![&self.state] }
     }
 
-    fn has_state(&self, state: &Bucket) -> bool {
+    pub(crate) fn has_state(&self, state: &Bucket) -> bool {
         let is_it = |it: &BucketDescription| {
             it.name == *state.name() && it.settings.rule == MergeRule::Consensus
         };
@@ -266,7 +209,7 @@ impl Catalog {
             let exists = lock(&self.known).lists.buckets.iter().any(|it| it.name == *state.name());
             if is_needed
                 && !exists
-                && let Err(error) = self.create(state.name()).await
+                && let Err(error) = self.create(state.name(), false).await
             {
                 tracing::debug!(%error, bucket = %state.name(), "cannot create the bucket yet");
             }
@@ -304,20 +247,50 @@ impl Catalog {
                 sleep(limits::REFRESH).await;
             }
         };
-        tokio::join!(polls, confirmations, creations, self.collect_revocations());
+        tokio::join!(polls, confirmations, creations, self.ask_members());
     }
 
-    /// Asks one member after the other for its revocations. The polls may keep going to a node that is cut off.
-    async fn collect_revocations(&self) {
+    /// Asks one member after the other for its revocations and the state of its catalog. The polls may keep going to a node that is cut
+    /// off, and would then miss a bucket's first policy.
+    async fn ask_members(&self) {
+        let mut seen_revision = 0;
         loop {
             let topology = self.client.topology();
             for node in &topology.nodes {
-                let asked = timeout(limits::REFRESH, self.client.gateway_tokens_of(node.id));
-                if let (Ok(Ok(listed)), ()) = tokio::join!(asked, sleep(limits::REFRESH)) {
+                let tokens = timeout(limits::REFRESH, self.client.gateway_tokens_of(node.id));
+                let status = timeout(limits::REFRESH, self.client.status_of(node.id));
+                let (tokens, status, ()) = tokio::join!(tokens, status, sleep(limits::REFRESH));
+                if let Ok(Ok(listed)) = tokens {
                     self.apply_revocations(&listed.tokens);
+                }
+                let Ok(Ok(StatusDone { catalog: Some(catalog), .. })) = status else { continue };
+                self.is_encrypted.fetch_or(catalog.requires_encryption, Ordering::Relaxed);
+                if catalog.revision > seen_revision
+                    && let Ok(Ok(())) = timeout(limits::REFRESH, self.refresh()).await
+                {
+                    seen_revision = catalog.revision;
                 }
             }
         }
+    }
+
+    /// Whether the cluster is known to require encrypted disks.
+    pub(crate) fn is_encrypted(&self) -> bool {
+        self.is_encrypted.load(Ordering::Relaxed)
+    }
+
+    /// Like [`Catalog::is_encrypted`], but asks a node before it says no.
+    pub(crate) async fn confirm_encryption(&self) -> S3Result<bool> {
+        if !self.is_encrypted() {
+            // This request finds a node that is up.
+            let node = self.client.local_buckets().await.map_err(translate)?.node;
+            let status = self.client.status_of(node).await.map_err(translate)?;
+            self.is_encrypted.fetch_or(
+                status.catalog.is_some_and(|it| it.requires_encryption),
+                Ordering::Relaxed,
+            );
+        }
+        Ok(self.is_encrypted())
     }
 
     fn apply_revocations(&self, listed: &[ListedToken]) {
@@ -498,16 +471,8 @@ impl Catalog {
     ) -> S3Result<Arc<Configuration>> {
         let began = Instant::now();
         let read = Box::pin(self.state.get(bucket.state_key()).send()).await.map_err(translate)?;
-        let stored = decode(read.values.first().map(|it| &it.value[..]));
-        let configuration = Arc::new(Configuration {
-            created_ms: bucket.created_ms(),
-            public: stored.public,
-            cors: from_xml(&stored.cors).map_or(Vec::new(), |it: CORSConfiguration| it.cors_rules),
-            lifecycle: from_xml(&stored.lifecycle)
-                .map_or(Vec::new(), |it: BucketLifecycleConfiguration| it.rules),
-            tags: from_xml(&stored.tagging).map_or(Vec::new(), |it: Tagging| it.tag_set),
-            transitions_small_objects: stored.transitions_small_objects,
-        });
+        let stored = read.values.first().map(|it| &it.value[..]);
+        let configuration = Arc::new(Configuration::of(stored, bucket.created_ms()));
         let mut cached = lock(&self.configurations);
         if cached.get(&bucket.name).is_none_or(|(at, _)| *at < began) {
             cached.insert(bucket.name.clone(), (began, Arc::clone(&configuration)));
@@ -597,28 +562,6 @@ fn with_revocations(tokens: &[ListedToken], others: &[ListedToken]) -> Vec<Liste
     merged.collect()
 }
 
-fn decode(stored: Option<&[u8]>) -> Stored {
-    stored.and_then(|it| codec::decode(Bytes::copy_from_slice(it)).ok()).unwrap_or_default()
-}
-
 pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
-pub(crate) fn from_xml<T: for<'a> xml::Deserialize<'a>>(bytes: &[u8]) -> Option<T> {
-    T::deserialize(&mut xml::Deserializer::new(bytes)).ok()
-}
-
-/// Encodes a configuration, unless clients could not read it back.
-pub(crate) fn to_xml(document: &impl xml::Serialize) -> S3Result<Bytes> {
-    let mut bytes = Vec::new();
-    document
-        .serialize(&mut xml::Serializer::new(&mut bytes))
-        .map_err(|_| s3_error!(MalformedXML))?;
-    require!(
-        !String::from_utf8_lossy(&bytes).contains(is_forbidden),
-        MalformedXML,
-        "A configuration cannot contain control characters."
-    );
-    Ok(bytes.into())
 }

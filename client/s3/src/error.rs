@@ -50,6 +50,13 @@ pub(crate) fn translate(error: OperationError) -> S3Error {
         (_, Some(RequestError::BucketExists)) => S3ErrorCode::BucketAlreadyExists,
         (_, Some(RequestError::BucketBeingRemoved { .. })) => S3ErrorCode::OperationAborted,
         (_, Some(RequestError::ConditionFailed { .. })) => S3ErrorCode::PreconditionFailed,
+        (_, Some(RequestError::Locked)) => S3ErrorCode::AccessDenied,
+        (_, Some(RequestError::QuotaExceeded { .. })) => {
+            return custom(StatusCode::FORBIDDEN, "QuotaExceeded", error.to_string());
+        }
+        (_, Some(RequestError::InvalidArgument { argument: ArgumentKind::ObjectLock })) => {
+            S3ErrorCode::InvalidBucketState
+        }
         (_, Some(RequestError::InvalidArgument { argument: ArgumentKind::About })) => {
             S3ErrorCode::MetadataTooLarge
         }

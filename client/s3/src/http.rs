@@ -39,6 +39,7 @@ use crate::api::cors;
 use crate::audit::{Entry, Origin};
 use crate::error::{require, without_controls};
 use crate::memory::{Reservation, Sender};
+use crate::source::Source;
 use crate::user_agent::UserAgent;
 use crate::{Gateway, catalog, limits};
 
@@ -46,6 +47,7 @@ use crate::{Gateway, catalog, limits};
 #[derive(Default)]
 pub(crate) struct Progress {
     pub(crate) origin: Option<Origin>,
+    pub(crate) source: Source,
     pub(crate) call: Option<String>,
     /// The key whose signature is valid.
     pub(crate) access_key: Option<String>,
@@ -343,6 +345,7 @@ impl Router {
         };
         let authorization = request.headers().get("authorization").cloned();
         tracked.lock().length = length;
+        tracked.lock().source = Source::of(&self.gateway.options, peer, request.headers());
         tracked.lock().origin = Some(Origin { id: arrival.id.clone(), address: peer });
         tracked.set_header("x-amz-request-id", &arrival.id);
         let result = self.route(request.map(Body::from), &arrival.bucket, tracked).await;

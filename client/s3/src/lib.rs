@@ -3,7 +3,7 @@
 //! An object is a value, and its headers are tags (`object`). The crate `s3s` routes and parses requests, and checks V4 signatures.
 //! Unfinished multipart uploads and bucket configurations are keys of the bucket `s3_state`, so any gateway can take any request.
 //!
-//! A request passes through `server` (connections), `http` (the checks that `s3s` leaves out), `access` (rights) and `api` (one function
+//! A request passes through `server` (connections), `http` (the checks that `s3s` leaves out), `access` (rights, with `policy`) and `api` (one function
 //! for each call). `catalog` caches buckets and keys, `xml` reads documents, `memory` bounds bodies, and `sweep` applies lifecycle rules.
 
 #![allow(clippy::disallowed_methods)] // A server has deadlines and starts tasks. The simulator does not use it.
@@ -14,9 +14,11 @@ mod api;
 mod audit;
 mod catalog;
 mod checksum;
+mod configuration;
 mod encoded_words;
 mod error;
 mod etags;
+mod explain;
 #[cfg(test)]
 #[path = "../../../tests/fuzz/mod.rs"]
 mod fuzz;
@@ -28,7 +30,9 @@ mod memory;
 mod metrics;
 mod object;
 mod planted;
+mod policy;
 mod server;
+mod source;
 mod sweep;
 mod tls;
 mod user_agent;
@@ -38,11 +42,14 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
-pub use catalog::{
-    STATE_BUCKET, brings_lifecycle_rules, configuration_key, ends_rules_or_acl,
-    has_other_public_acl, interim_configuration, is_default_configuration, keeps_lifecycle_rules,
+pub use catalog::STATE_BUCKET;
+pub use configuration::{
+    brings_lifecycle_rules, configuration_key, ends_rules_or_acl, has_other_public_acl, has_policy,
+    interim_configuration, is_default_configuration, keeps_lifecycle_rules,
 };
 pub use error::StartError;
+pub use explain::{ExplainError, ExplainedStatement, Explanation, Question, explain};
+pub use ipnet::IpNet;
 pub use limits::SPARE_PIECES;
 pub use object::without_outdated_digests;
 pub use server::Server;
@@ -64,8 +71,12 @@ pub struct Options {
     pub amazon_header_case: bool,
     /// The region that buckets report. Signatures may name any.
     pub region: String,
-    /// Whether the canned ACLs `public-read` and `public-read-write` are accepted and honoured.
+    /// Whether the canned ACLs `public-read` and `public-read-write` are accepted and honoured, and so is a policy's Allow for everyone.
     pub public_acls: bool,
+    /// Whether requests come through a proxy, which hides the client's address and transport.
+    pub behind_proxy: bool,
+    /// The proxies whose headers `X-Forwarded-For` and `X-Forwarded-Proto` policies may rely on.
+    pub trusted_proxies: Vec<IpNet>,
     /// How long a client may send nothing.
     pub idle_timeout: Duration,
     /// How long a single put may take. If its gateway dies, the cluster frees its space after this time.

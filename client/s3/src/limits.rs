@@ -145,3 +145,6 @@ pub(crate) const CONFIGURATION_BYTES: usize = 256 << 10;
 
 /// The size of a bucket's lifecycle rules: enough for 1,000 ordinary ones.
 pub(crate) const LIFECYCLE_BYTES: usize = 500 << 10;
+
+/// The longest bucket policy, as at Amazon.
+pub(crate) const POLICY_BYTES: usize = 20 * 1_024;

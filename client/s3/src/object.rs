@@ -31,7 +31,7 @@ pub(crate) const CHECKSUM: &str = ":checksum";
 pub(crate) const PART_SIZES: &str = ":parts";
 pub(crate) const PART_CHECKSUMS: &str = ":sums";
 pub(crate) const PART_NUMBERS: &str = ":numbers";
-pub(crate) const OBJECT_TAG: &str = ":tag:";
+pub(crate) const OBJECT_TAG: &str = kvorum_protocol::OBJECT_TAG_PREFIX;
 pub(crate) const ACL: &str = kvorum_protocol::ACL_TAG;
 
 /// The headers that are stored as tags, each after a colon.
@@ -92,6 +92,10 @@ pub(crate) fn etag(value: &GetValue) -> ETag {
         .tag(ETAG)
         .filter(|it| it.bytes().all(|it| it.is_ascii_hexdigit() || it == b'-'));
     ETag::Strong(stored.map_or_else(|| dot_id(value.dot) + "-1", str::to_owned))
+}
+
+pub(crate) fn is_public(value: &GetValue) -> bool {
+    value.about.tag(ACL) == Some("public-read")
 }
 
 pub(crate) fn checksum(value: &GetValue) -> Option<Checksum> {

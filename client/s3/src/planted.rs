@@ -1,4 +1,4 @@
-//! Planted bugs of the gateway, which `tests/backup/randomised` and `tests/backup/test_audit.py` must find.
+//! Planted bugs of the gateway, which the tests in `tests/backup` must find.
 //!
 //! With the `planted` feature, the environment variable `KVORUM_PLANTED` arms one by its name. Without it, the compiler removes their code.
 
@@ -18,6 +18,22 @@ pub(crate) enum Planted {
     AuditOnlyAfterwards,
     /// Bug 540: the audit log lacks the objects of `DeleteObjects`.
     AuditLacksObjects,
+    /// Bug 560: a grant overrules a policy's Deny.
+    GrantBeatsDeny,
+    /// Bug 561: `DeleteObjects` checks the policy only for the bucket.
+    BatchCheckedOnce,
+    /// Bug 562: a copy does not check the policy of its source.
+    SourceUnchecked,
+    /// Bug 563: a policy's unknown and repeated fields are ignored.
+    PolicyIgnoresFields,
+    /// Bug 564: every client's forwarding headers are believed.
+    AnyProxyTrusted,
+    /// Bug 565: a Deny on the address does not apply if a proxy hides that.
+    UnknownSourcePasses,
+    /// Bug 566: a policy that cannot be read counts as empty.
+    UnreadablePolicyIgnored,
+    /// Bug 567: `AES256` is accepted although the cluster does not require encrypted disks.
+    EncryptionClaimed,
 }
 
 impl Planted {
@@ -30,6 +46,14 @@ impl Planted {
             Planted::AuditHasQuery => "538-audit-has-query",
             Planted::AuditOnlyAfterwards => "539-audit-only-afterwards",
             Planted::AuditLacksObjects => "540-audit-lacks-objects",
+            Planted::GrantBeatsDeny => "560-grant-beats-deny",
+            Planted::BatchCheckedOnce => "561-batch-checked-once",
+            Planted::SourceUnchecked => "562-source-unchecked",
+            Planted::PolicyIgnoresFields => "563-policy-ignores-fields",
+            Planted::AnyProxyTrusted => "564-any-proxy-trusted",
+            Planted::UnknownSourcePasses => "565-unknown-source-passes",
+            Planted::UnreadablePolicyIgnored => "566-unreadable-policy-ignored",
+            Planted::EncryptionClaimed => "567-encryption-claimed",
         }
     }
 

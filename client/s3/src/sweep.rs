@@ -179,6 +179,10 @@ impl Sweep<'_> {
         versions: &[KeyVersion],
         age: usize,
     ) -> bool {
+        // The current version only gets a delete marker above it, which a lock allows.
+        if age > 0 && versions[age].value.about.lock().protects(self.gateway.now_ms()) {
+            return false;
+        }
         rules.iter().any(|rule| {
             selects(rule, name, &versions[age].value)
                 && self.is_past(self.due_ms(rule, versions, age))

@@ -319,7 +319,7 @@ mod tests {
     use s3s::dto::{BucketLifecycleConfiguration, Delete};
 
     use super::{normalise, schema};
-    use crate::catalog::from_xml;
+    use crate::configuration::from_xml;
     use crate::fuzz::Target;
 
     fn key(spelling: &str) -> Option<String> {

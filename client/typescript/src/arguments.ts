@@ -1,17 +1,18 @@
 // Checks the caller's arguments and converts them to their form on the wire. Programs in JavaScript get no help from the types.
 
 import { ArgumentError, KvorumError } from "./errors.ts";
+import { type Retention, toMode } from "./lock.ts";
 import { copyOf } from "./memory.ts";
 import type { Bytes, CallOptions, PutItem, ReplaceOptions, ValueOptions, WriteOptions } from "./options.ts";
 import { Session } from "./session.ts";
-import type { About, Options, Replaces } from "./wire/messages.ts";
+import type { About, Options, Replaces, Retention as WireRetention } from "./wire/messages.ts";
 import { createOperationId } from "./wire/operation-id.ts";
 
 const KEY_BYTES = 4096;
 
 const LATEST: Replaces = { kind: "Latest" };
 const NONE: Replaces = { kind: "None" };
-export const NO_METADATA: About = { writtenMs: null, description: null };
+export const NO_METADATA: About = { writtenMs: null, description: null, lock: null };
 
 export function typeName(given: unknown): string {
   return given === null ? "null" : Array.isArray(given) ? "an array" : typeof given;
@@ -114,7 +115,7 @@ export const CALL = "signal timeoutMs";
 export const QUORUM = `${CALL} r w strict session`;
 export const WRITE = `${QUORUM} operationId retry`;
 export const REPLACE = "context sibling ifRevision";
-export const VALUE = "ttlMs expiresAtMs contentType tags";
+export const VALUE = "ttlMs expiresAtMs contentType tags retention legalHold";
 
 /** This also accepts the objects of another realm, such as a test runner's. */
 export function isPlainObject(given: unknown): given is object {
@@ -188,7 +189,18 @@ export function toReplaces({ context, sibling, ifRevision }: ReplaceOptions): Re
   return context.length === 0 ? NONE : { kind: "Context", context: toBuffer(context, "context") };
 }
 
-export function toAbout({ contentType, tags }: ValueOptions): About {
+export function toRetention(retention: Retention): WireRetention {
+  return { mode: toMode(retention), untilMs: toU64(retention.untilMs, "untilMs") };
+}
+
+export function toAbout(given: ValueOptions): About {
+  const about = toDescribed(given);
+  const hold = checkFlag(given.legalHold, "legalHold");
+  if (given.retention === undefined && !hold) return about;
+  return { ...about, lock: { retention: given.retention === undefined ? null : toRetention(given.retention), hold } };
+}
+
+function toDescribed({ contentType, tags }: ValueOptions): About {
   if (contentType === undefined && tags === undefined) return NO_METADATA;
   if (tags !== undefined && (!isPlainObject(tags) || Symbol.iterator in tags)) {
     throw new ArgumentError("tags must be a plain object, such as { owner: 'ada' }.");
@@ -201,5 +213,5 @@ export function toAbout({ contentType, tags }: ValueOptions): About {
   if (!contentType && entries.length === 0) return NO_METADATA;
   // Nodes sort by UTF-8 bytes, and JavaScript by UTF-16 units.
   entries.sort(([one], [other]) => Buffer.compare(Buffer.from(one), Buffer.from(other)));
-  return { writtenMs: null, description: { contentType: contentType || null, tags: entries.map(([name, value]) => ({ name, value })) } };
+  return { ...NO_METADATA, description: { contentType: contentType || null, tags: entries.map(([name, value]) => ({ name, value })) } };
 }

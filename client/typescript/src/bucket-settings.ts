@@ -1,7 +1,8 @@
 // The settings of a bucket, as in section 11 of the specification.
 
-import { checkFlag, checkInteger, optionalU64, toQuorum } from "./arguments.ts";
+import { checkFlag, checkInteger, optionalU64, toQuorum, toU64 } from "./arguments.ts";
 import { ArgumentError } from "./errors.ts";
+import { type DefaultRetention, modeOf, toMode } from "./lock.ts";
 import type { CallOptions } from "./options.ts";
 import type * as wire from "./wire/messages.ts";
 
@@ -31,6 +32,10 @@ export interface CreateBucketOptions extends CallOptions {
   ttlMs?: number | bigint | undefined;
   /** Keeps the old versions of each key. It needs the rule `"consensus"`. */
   versioning?: boolean | undefined;
+  /** Allows retentions and legal holds. It needs `versioning`, and cannot be turned off. */
+  objectLock?: boolean | undefined;
+  /** The retention of new versions that do not name their own. It needs `objectLock`. */
+  defaultRetention?: DefaultRetention | undefined;
 }
 
 export interface BucketSettings {
@@ -42,13 +47,23 @@ export interface BucketSettings {
   w: number | null;
   ttlMs: bigint | null;
   versioning: "off" | "enabled" | "suspended";
+  objectLock: boolean;
+  defaultRetention: DefaultRetention<bigint> | null;
 }
 
 /** The replication class of three copies. Every other class has the number of its copies. */
 const DEFAULT_CLASS = 0;
 
+function toLock({ objectLock, defaultRetention }: CreateBucketOptions): wire.BucketLock | null {
+  const hasLock = checkFlag(objectLock, "objectLock");
+  if (defaultRetention === undefined) return hasLock ? { defaultRetention: null } : null;
+  if (!hasLock) throw new ArgumentError("defaultRetention needs objectLock: true.");
+  return { defaultRetention: { mode: toMode(defaultRetention), durationMs: toU64(defaultRetention.durationMs, "durationMs") } };
+}
+
 /** @internal */
-export function toSettings({ rule = "siblings", n = 3, r, w, ttlMs, versioning }: CreateBucketOptions): wire.Settings {
+export function toSettings(given: CreateBucketOptions): wire.Settings {
+  const { rule = "siblings", n = 3, r, w, ttlMs, versioning } = given;
   if (!Object.hasOwn(RULES, rule)) throw new ArgumentError(`rule must be one of ${Object.keys(RULES).join(", ")}.`);
   return {
     class: checkInteger(n, "n", 1, 5) === 3 ? DEFAULT_CLASS : n,
@@ -59,6 +74,9 @@ export function toSettings({ rule = "siblings", n = 3, r, w, ttlMs, versioning }
     state: checkFlag(versioning, "versioning") ? { versioning: "Enabled", createdMs: 0n, isDeleted: false } : null,
     revision: null,
     inlineBytes: null,
+    lock: toLock(given),
+    hasPolicy: false,
+    quota: null,
   };
 }
 
@@ -69,6 +87,7 @@ export function ruleOf(settings: wire.Settings): MergeRule {
 
 /** @internal */
 export function toBucketSettings({ name, settings }: wire.Bucket): BucketSettings {
+  const retention = settings.lock?.defaultRetention;
   return {
     name,
     rule: ruleOf(settings),
@@ -77,5 +96,7 @@ export function toBucketSettings({ name, settings }: wire.Bucket): BucketSetting
     w: settings.w,
     ttlMs: settings.ttlMs,
     versioning: ({ Off: "off", Enabled: "enabled", Suspended: "suspended" } as const)[settings.state?.versioning ?? "Off"],
+    objectLock: settings.lock !== null,
+    defaultRetention: retention ? { mode: modeOf(retention), durationMs: retention.durationMs } : null,
   };
 }

@@ -14,13 +14,14 @@ import { INLINE_BYTES } from "./large/pieces.ts";
 import { bytesSource, type Source, sourceOf, type UploadSource } from "./large/source.ts";
 import { inlineBytes, store } from "./large/upload.ts";
 import { Lease } from "./lease.ts";
+import type { Retention } from "./lock.ts";
 import type * as options from "./options.ts";
 import type { Bytes } from "./options.ts";
 import { EMPTY, toGetResult, toPage, toVersion, toWriteResult } from "./results.ts";
 import type { GetResult, HistoryEntry, ListedKey, Outcome, Page, Version, WriteResult } from "./results.ts";
 import { sleep, unlessAborted } from "./waiting.ts";
 import { Watch } from "./watch/watch.ts";
-import type { KeyVersion, Put, Request } from "./wire/messages.ts";
+import type { KeyVersion, Put, Request, VersionEdit } from "./wire/messages.ts";
 
 const LIST = `${check.CALL} prefix after pageSize quorum`;
 
@@ -30,6 +31,7 @@ const NAMES = {
   get: check.optionNames(check.QUORUM, "allowLarge"),
   version: check.optionNames(check.CALL, "allowLarge"),
   write: check.optionNames(check.WRITE),
+  editVersion: check.optionNames(check.WRITE, "bypassGovernance"),
   put: check.optionNames(check.WRITE, check.REPLACE, check.VALUE),
   delete: check.optionNames(check.WRITE, "context ifRevision"),
   merge: check.optionNames(check.QUORUM, check.VALUE),
@@ -243,11 +245,37 @@ export class Bucket {
   }
 
   /** Permanently removes a version or delete marker. If it is the newest, the next one becomes current. */
-  async deleteVersion(key: Bytes, revision: bigint, given: options.WriteOptions = {}): Promise<void> {
-    const fields = check.checkWrite(given, NAMES.write, () => {
-      return { key: check.toKey(key), revision: check.toU64(revision, "A revision"), options: check.toOptions(given) };
+  async deleteVersion(key: Bytes, revision: bigint, given: options.EditVersionOptions = {}): Promise<void> {
+    await this.#editVersion(key, revision, given, (bypass) => ({ kind: bypass ? "RemoveBypassing" : "Remove" }));
+  }
+
+  /** Sets or removes the retention of a version. It throws `LockedError` if that would weaken a running one. */
+  async setRetention(key: Bytes, revision: bigint, retention: Retention | null, given: options.EditVersionOptions = {}): Promise<void> {
+    await this.#editVersion(key, revision, given, (bypass) => {
+      return { kind: "Retain", retention: retention === null ? null : check.toRetention(retention), bypass };
     });
-    const body = { bucket: this.name, ...fields, edit: { kind: "Remove" } as const, condition: null };
+  }
+
+  /** Places or lifts the legal hold of a version. Lifting it needs the right `unlock`. */
+  async setLegalHold(key: Bytes, revision: bigint, hold: boolean, given: options.WriteOptions = {}): Promise<void> {
+    await this.#editVersion(key, revision, given, () => {
+      // A missing argument must not lift the hold.
+      if (typeof hold !== "boolean") throw new ArgumentError("hold must be true or false.");
+      return { kind: "Hold", hold };
+    });
+  }
+
+  async #editVersion(
+    key: Bytes,
+    revision: bigint,
+    given: options.EditVersionOptions,
+    editOf: (bypass: boolean) => VersionEdit,
+  ): Promise<void> {
+    const fields = check.checkWrite(given, NAMES.editVersion, () => {
+      const edit = editOf(check.checkFlag(given.bypassGovernance, "bypassGovernance"));
+      return { key: check.toKey(key), revision: check.toU64(revision, "A revision"), edit, options: check.toOptions(given) };
+    });
+    const body = { bucket: this.name, ...fields, condition: null };
     // A consensus bucket gives the guarantees of a session by itself.
     await this.#cluster.call({ kind: "EditVersion", body }, "Put", { signal: given.signal, timeoutMs: given.timeoutMs });
   }

@@ -13,7 +13,7 @@ import { orError } from "./waiting.ts";
 import type { Request } from "./wire/messages.ts";
 
 const CALL_OPTIONS = optionNames(CALL);
-const CREATE_OPTIONS = optionNames(CALL, "rule n r w ttlMs versioning");
+const CREATE_OPTIONS = optionNames(CALL, "rule n r w ttlMs versioning objectLock defaultRetention");
 
 /**
  * Connects to a cluster. One reachable endpoint is enough, because it names the other nodes.

@@ -144,6 +144,12 @@ export class BucketExistsError extends RequestError {}
 /** The key has no version with this revision. */
 export class NoSuchVersionError extends RequestError {}
 
+/** The version has a legal hold or a running retention. */
+export class LockedError extends RequestError {}
+
+/** The bucket is at its quota. Deletes still work. */
+export class QuotaExceededError extends RequestError {}
+
 /** The token or certificate is missing, wrong, expired or revoked. */
 export class UnauthenticatedError extends RequestError {}
 

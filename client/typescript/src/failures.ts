@@ -27,6 +27,8 @@ const CLASSES: Partial<Record<Failure["kind"], typeof errors.RequestError>> = {
   NoSuchBucket: errors.NoSuchBucketError,
   BucketExists: errors.BucketExistsError,
   NoSuchVersion: errors.NoSuchVersionError,
+  Locked: errors.LockedError,
+  QuotaExceeded: errors.QuotaExceededError,
   Unauthenticated: errors.UnauthenticatedError,
   Forbidden: errors.ForbiddenError,
 };
@@ -56,6 +58,8 @@ const MESSAGES: Partial<Record<Failure["kind"], string>> = {
   NoSuchVersion: "The key has no version with this revision.",
   TooManyVersions: "The key is at its limit of versions. Remove some with deleteVersion().",
   NeedsUpload: "The key's versions fill its record. Store this value with put().",
+  Locked: "The version is protected by Object Lock.",
+  QuotaExceeded: "The bucket's quota is used up. Delete values, or have the operator raise it.",
 };
 
 const REMEDIES: Partial<Record<Argument, string>> = {
@@ -76,6 +80,11 @@ const REMEDIES: Partial<Record<Argument, string>> = {
   OperationTime: "use an id from createOperationId(), and check that the clock is not over a minute fast",
   Majority: "a consensus bucket has at least 3 replicas and always uses a majority, so leave out r and w",
   Versioning: "versions need a bucket with the rule consensus",
+  NoObjectLock: "a retention or a legal hold needs a value in a bucket with objectLock",
+  ObjectLock: "a bucket with objectLock needs versioning, and has no time to live",
+  Retention: "a retention lasts at most 10 years in compliance mode, and 1,000 in governance mode",
+  LockedExpiry: "a locked version cannot have a time to live",
+  UnfinishedUpgrade: "the operator must first run kv cluster upgrade finish",
 };
 
 const LIMITS: Partial<Record<Limit, string>> = {
@@ -103,7 +112,7 @@ const CONTEXT_FAULTS: Partial<Record<ContextReason, string>> = {
 };
 
 /** In the order of their bits. */
-const RIGHTS = ["read", "write", "admin"];
+const RIGHTS = ["read", "write", "admin", "unlock"];
 
 function describeNeeded(needed: Needed): string {
   if (needed.kind === "Operator") return "No token allows this. Connect with the operator's client certificate.";

@@ -10,6 +10,7 @@ export type { Change, ChangeResult, Crdt, FieldChange, ReadResult } from "./crdt
 export * from "./errors.ts";
 export type { UploadSource } from "./large/source.ts";
 export type { Lease } from "./lease.ts";
+export type { DefaultRetention, Retention, RetentionMode } from "./lock.ts";
 export type * from "./options.ts";
 export type { GetResult, HistoryEntry, ListedKey, Manifest, Outcome, Page, Version, WriteResult } from "./results.ts";
 export { Session } from "./session.ts";

@@ -1,5 +1,6 @@
 // The options of the calls of a bucket.
 
+import type { Retention } from "./lock.ts";
 import type { Version } from "./results.ts";
 import type { Session } from "./session.ts";
 
@@ -54,6 +55,15 @@ export interface ValueOptions {
   contentType?: string | undefined;
   /** User-defined metadata: up to 4,096 bytes with the content type. */
   tags?: Readonly<Record<string, string>> | undefined;
+  /** In a bucket with Object Lock: protects the version, instead of the bucket's default retention. */
+  retention?: Retention | undefined;
+  /** In such a bucket: protects the version until the hold is lifted. */
+  legalHold?: boolean | undefined;
+}
+
+export interface EditVersionOptions extends WriteOptions {
+  /** Overrules a retention in governance mode. The token needs the right `unlock`. */
+  bypassGovernance?: boolean | undefined;
 }
 
 export interface PutOptions extends WriteOptions, ReplaceOptions, ValueOptions {}

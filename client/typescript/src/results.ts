@@ -1,5 +1,6 @@
 // What reads and writes return.
 
+import { modeOf, type Retention } from "./lock.ts";
 import type { KvorumError } from "./errors.ts";
 import type { GetDone, ListDone, Part, PutDone, Value } from "./wire/messages.ts";
 
@@ -27,6 +28,9 @@ export interface Version {
   expiresAtMs: bigint | null;
   contentType: string | null;
   tags: Readonly<Record<string, string>>;
+  /** In a bucket with Object Lock. It may have ended. */
+  retention: Retention<bigint> | null;
+  legalHold: boolean;
   /** Set for a large value. */
   manifest: Manifest | null;
 }
@@ -88,7 +92,7 @@ export interface Page {
 
 /** @internal */
 export function toVersion({ dot, value, expiresAtMs, large, about, leftOut }: Value): Version {
-  const { description } = about;
+  const { description, lock } = about;
   return {
     value,
     size: large ? large.parts.reduce((sum, part) => sum + part.length, 0) : leftOut === null ? value.length : Number(leftOut),
@@ -97,6 +101,8 @@ export function toVersion({ dot, value, expiresAtMs, large, about, leftOut }: Va
     expiresAtMs,
     contentType: description?.contentType ?? null,
     tags: description ? Object.fromEntries(description.tags.map((tag) => [tag.name, tag.value])) : NO_TAGS,
+    retention: lock?.retention ? { mode: modeOf(lock.retention), untilMs: lock.retention.untilMs } : null,
+    legalHold: lock?.hold ?? false,
     manifest: large && { upload: dot.actor, parts: large.parts },
   };
 }

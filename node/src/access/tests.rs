@@ -194,8 +194,10 @@ fn a_token_that_may_only_write_learns_no_value() {
 }
 
 #[test]
-fn changing_the_s3_configurations_needs_admin() {
-    for (grant, is_allowed) in [("*:read,write", false), ("*:write,admin", true)] {
+fn changing_the_s3_configurations_needs_the_rights_of_an_owner() {
+    for (grant, is_allowed) in
+        [("*:read,write", false), ("*:write,admin", false), ("*:read,write,admin", true)]
+    {
         let tokens = known(&[made(&terms(1, &[grant], None), 1, 1)]);
         let put = tokens.check(Caller::Token(TokenId(1)), &requests("s3_state")[0], NOW_MS);
         assert_eq!(put.is_ok(), is_allowed, "{grant}");

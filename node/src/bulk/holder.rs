@@ -2,11 +2,14 @@
 //!
 //! A leaving node accepts no new fragments and vouches for none (see `maintenance/migrate.rs`). It completes writes in progress, so a part
 //! in flight need not be resent. Once a leaving node is empty, it stays empty.
+//!
+//! A fragment is written either by a client or by maintenance, never by both. Maintenance would otherwise seal pieces that a client has
+//! forged for a finished value. So it starts such a fragment over, and the client's further pieces are refused.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
 
-use kvorum_protocol::{PartId, RecordKey};
+use kvorum_protocol::{BucketName, Part, PartId, RecordKey};
 use kvorum_ring::{KeyHash, NodeId};
 use kvorum_store::clock::NS_PER_MS;
 use kvorum_store::{FragmentDone, FragmentError, FragmentJob, FragmentName, Now, SealedFragment};
@@ -20,6 +23,7 @@ use crate::bulk::maintenance::targets::Move;
 use crate::bulk::message::{
     BulkMessage, FragmentWrite, HeldFragment, HeldPart, NamedPlacement, Refusal, UploadName,
 };
+use crate::bulk::upload_bytes::UploadBytes;
 use crate::engine::planted::Planted;
 use crate::epoch::Epoch;
 use crate::limits;
@@ -48,6 +52,8 @@ struct Unsealed {
     is_abandoned: bool,
     /// A node has started since the first write, and may have lost another fragment of this part.
     needs_check: bool,
+    /// Maintenance writes it.
+    is_repair: bool,
 }
 
 type PartName = (UploadName, PartId);
@@ -104,6 +110,7 @@ pub(crate) struct Holder {
     jobs: BTreeMap<u64, PendingJob>,
     last_job: u64,
     scrub: Scrub,
+    upload_bytes: UploadBytes,
     /// The number of fragments found corrupt or missing since startup.
     damaged: u64,
     planted: Option<Planted>,
@@ -131,6 +138,7 @@ impl Holder {
             jobs: BTreeMap::new(),
             last_job: 0,
             scrub: Scrub::from(first_scrubbed),
+            upload_bytes: UploadBytes::default(),
             damaged: 0,
             planted,
         }
@@ -142,6 +150,28 @@ impl Holder {
 
     pub(crate) fn inventory_mut(&mut self) -> &mut Inventory {
         &mut self.held
+    }
+
+    pub(crate) fn upload_bytes_mut(&mut self) -> &mut UploadBytes {
+        &mut self.upload_bytes
+    }
+
+    /// Stops counting the sealed fragments of an upload, because its record has their bytes.
+    pub(crate) fn note_finished(&mut self, upload: UploadName) {
+        for name in self.upload_bytes.of(upload) {
+            if self.held.contains(&name) {
+                self.upload_bytes.forget(&name);
+            }
+        }
+    }
+
+    /// Counts the local fragments of a part of an open upload.
+    pub(crate) fn note_open(&mut self, upload: UploadName, bucket: &BucketName, part: &Part) {
+        for index in self.held.of_part(upload, part.id) {
+            let name =
+                FragmentName { key: upload.key, upload: upload.upload, part: part.id, index };
+            self.upload_bytes.note(name, bucket, part.coding, part.length.into());
+        }
     }
 
     pub(crate) fn comparisons(&self) -> &Comparisons {
@@ -406,6 +436,7 @@ impl Holder {
                 self.unsettled.forget(upload);
             }
             BulkMessage::Replaced(upload) => self.note_replaced(upload),
+            BulkMessage::Finishing(upload) => self.note_finished(upload),
             BulkMessage::Summarize(range) if range.can_be_split() => {
                 return Reaction::Answer(BulkMessage::Summary {
                     sums: self.held.sums(from, range),
@@ -441,16 +472,7 @@ impl Holder {
             BulkMessage::Write(write) if self.is_leaving && !self.knows(&write.head.name()) => {
                 refuse(Refusal::Leaving)
             }
-            BulkMessage::Write(write) => {
-                let FragmentWrite { head, piece, piece_length, piece_hash, bytes } = write;
-                // A duplicate piece may arrive after its part was sealed.
-                if !self.held.contains(&head.name()) {
-                    let unsealed = self.unsealed.entry(head.name()).or_default();
-                    (unsealed.written_ns, unsealed.is_abandoned) = (now.mono_ns, false);
-                }
-                let head = head.into();
-                Reaction::Disk(FragmentJob::Write { head, piece, piece_length, piece_hash, bytes })
-            }
+            BulkMessage::Write(write) => self.write(now, write),
             BulkMessage::Seal { name, length } if self.knows(&name) => {
                 Reaction::Disk(FragmentJob::Seal { name, length })
             }
@@ -494,6 +516,36 @@ impl Holder {
         }
     }
 
+    fn write(&mut self, now: Now, write: FragmentWrite) -> Reaction {
+        let FragmentWrite { head, piece, piece_length, piece_hash, bytes, is_repair } = write;
+        let is_repair = is_repair && !Planted::RepairKeepsClientPieces.is_armed(self.planted);
+        let (name, mut starts_over) = (head.name(), false);
+        // A duplicate piece may arrive after its part was sealed.
+        if !self.held.contains(&name) {
+            let unsealed = self.unsealed.entry(name).or_default();
+            if unsealed.is_repair && !is_repair {
+                return Reaction::Answer(BulkMessage::Refused { reason: Refusal::Mismatch });
+            }
+            starts_over = is_repair && !unsealed.is_repair;
+            (unsealed.written_ns, unsealed.is_abandoned) = (now.mono_ns, false);
+            unsealed.is_repair = is_repair;
+            if !is_repair {
+                let end =
+                    u64::from(piece) * u64::from(head.coding.piece_bytes) + u64::from(piece_length);
+                self.upload_bytes.note(name, &head.key.bucket, head.coding, end);
+            }
+        }
+        let head = head.into();
+        Reaction::Disk(FragmentJob::Write {
+            head,
+            piece,
+            piece_length,
+            piece_hash,
+            bytes,
+            starts_over,
+        })
+    }
+
     /// Drops the fragments of an upload that match `goes`. Their files are removed shortly afterwards.
     pub(crate) fn drop_fragments(
         &mut self,
@@ -508,6 +560,7 @@ impl Holder {
     fn lose(&mut self, name: FragmentName) {
         let (was_held, upload) = (self.held.remove(&name), UploadName::of(&name));
         self.unsealed.remove(&name);
+        self.upload_bytes.forget(&name);
         self.scrub.forget_unreadable(&name);
         self.dropped.push(name);
         if self.load(&name) == 0 {
@@ -669,6 +722,7 @@ impl Holder {
                     piece_length,
                     piece_hash,
                     bytes,
+                    is_repair: true,
                 })
             }
             FragmentDone::Described(described) => self.described(&described),

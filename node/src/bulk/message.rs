@@ -8,7 +8,7 @@ use std::ops::RangeInclusive;
 
 use bytes::Bytes;
 use kvorum_protocol::codec::{DecodeError, Reader, Tagged, Wire, Writer};
-use kvorum_protocol::frame::{FrameError, announce_last_field, write_frame};
+use kvorum_protocol::frame::{FrameError, announce_inner_field, announce_last_field, write_frame};
 use kvorum_protocol::limits::PEER_FRAME_BYTES;
 use kvorum_protocol::message::{OwnerCause, PutFragment, UnverifiedRange};
 use kvorum_protocol::{
@@ -48,7 +48,7 @@ impl Wire for BulkFrame {
 impl BulkFrame {
     /// Encodes the frame with its length prefix, without copying fragment bytes.
     ///
-    /// Fragment bytes are always the last field. The frame is therefore encoded without them, and the lengths are patched.
+    /// Fragment bytes are the last field, apart from a write's flag. The frame is encoded without them, and the lengths are patched.
     pub(crate) fn into_chunks(mut self) -> Result<Vec<Bytes>, FrameError> {
         let content = match &mut self.message {
             BulkMessage::Write(FragmentWrite { bytes, .. })
@@ -60,6 +60,10 @@ impl BulkFrame {
         write_frame(&mut head, PEER_FRAME_BYTES - content.len(), |writer| self.write(writer))?;
         if content.is_empty() {
             return Ok(vec![head.into()]);
+        }
+        if let BulkMessage::Write(_) = self.message {
+            let flag = announce_inner_field(&mut head, content.len(), size_of::<bool>());
+            return Ok(vec![head.into(), content, flag.into()]);
         }
         announce_last_field(&mut head, content.len());
         Ok(vec![head.into(), content])
@@ -163,6 +167,8 @@ wire_enum! {
             /// The sender's placements.
             placements: Vec<NamedPlacement>,
         },
+        /// An upload in a bucket with a quota is being finished, so its record will count its bytes. It has no answer.
+        19 = Finishing(upload: UploadName),
         /// The fragment of the piece is written, and not durable yet.
         20 = Written,
         /// The fragment is durable.
@@ -244,6 +250,8 @@ wire_struct! {
         pub piece_hash: ContentHash,
         /// This fragment's share of the encoded piece.
         pub bytes: Bytes,
+        /// Maintenance has read or computed it from sealed fragments. Otherwise it comes from a client.
+        pub is_repair: bool = false,
     }
 }
 
@@ -253,7 +261,7 @@ impl FragmentWrite {
         let PutFragment { upload, piece, piece_length, piece_hash, index, bytes, .. } = fragment;
         let PartPlace { id: part, number, partition, coding, .. } = fragment.place;
         let head = FragmentHead { key, upload, part, number, partition, coding, index };
-        FragmentWrite { head, piece, piece_length, piece_hash, bytes }
+        FragmentWrite { head, piece, piece_length, piece_hash, bytes, is_repair: false }
     }
 }
 
@@ -500,6 +508,7 @@ mod tests {
             FragmentHead { key: key.clone(), upload, part, number, partition, coding, index: 1 };
         let (name, bytes, length) = (head.name(), Bytes::from("four"), 8);
         let write = FragmentWrite {
+            is_repair: true,
             head: head.clone(),
             piece: 0,
             piece_length: length,
@@ -531,6 +540,7 @@ mod tests {
                 is_syncing: true,
             }),
             BulkMessage::Replaced(of),
+            BulkMessage::Finishing(of),
             BulkMessage::Summarize(KeyRange { prefix: 9, depth: 1 }),
             BulkMessage::Compare { placements: vec![NamedPlacement { upload: of, placement: 5 }] },
             BulkMessage::Summary { sums: vec![0, 5] },

@@ -6,4 +6,5 @@ pub(super) mod discard;
 pub(super) mod location_cache;
 pub(super) mod parts;
 pub(super) mod read;
+pub(super) mod unfinished;
 pub(super) mod write;

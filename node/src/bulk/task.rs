@@ -66,7 +66,6 @@ pub(crate) trait Task: Send {
     fn on_deadline(&mut self, turn: &mut Turn<'_>) -> Progress;
 }
 
-#[expect(clippy::large_enum_variant, reason = "a box would allocate for every response")]
 pub(crate) enum Outcome {
     /// Reply to the client or the parent task.
     Answer(Response),

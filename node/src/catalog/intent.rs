@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use kvorum_protocol::message::{
     ArgumentKind, Bucket, BucketRevision, BucketState, Buckets, LimitKind, MergeRule, Nothing,
-    OwnerCause, OwnerFailure, TokenCreate, Tokens,
+    OwnerCause, OwnerFailure, Quota, QuotaSet, TokenCreate, Tokens,
 };
 use kvorum_protocol::{
     BucketName, BucketSettings, RequestError, Response, Rights, TokenId, Versioning,
@@ -26,6 +26,7 @@ use crate::limits;
 pub(crate) enum Intent {
     CreateBucket(Bucket),
     SetBucket(Bucket),
+    SetQuota(QuotaSet),
     /// The first step of a deletion.
     CloseBucket(BucketName),
     /// The last step of a deletion: removes the bucket that revision `closed` has closed.
@@ -70,6 +71,7 @@ impl Planner<'_> {
         let changes = match intent {
             Intent::CreateBucket(bucket) => return self.create_bucket(bucket),
             Intent::SetBucket(bucket) => return self.set_bucket(bucket),
+            Intent::SetQuota(set) => return self.set_quota(set),
             Intent::CloseBucket(name) => {
                 check_deletable(name)?;
                 let (name, held) = self.open_bucket(name)?;
@@ -102,7 +104,8 @@ impl Planner<'_> {
             true => self.wall_ms,
             false => self.wall_ms.max(self.catalog.created_ms.saturating_add(1)),
         };
-        let settings = new_settings(name, settings, created_ms)?;
+        let quota = self.catalog.former_quotas.get(name).copied();
+        let settings = BucketSettings { quota, ..new_settings(name, settings, created_ms)? };
         let stored = match Planted::NoGeneration.is_armed(self.planted) {
             true => name.detached(),
             false => name.with_generation(self.next_revision()),
@@ -126,6 +129,19 @@ impl Planner<'_> {
             return Err(RequestError::BucketChanged);
         }
         Ok(self.writing(stored, changed?, false))
+    }
+
+    fn set_quota(&self, QuotaSet { name, quota }: &QuotaSet) -> Result<Plan, RequestError> {
+        let (stored, held) = self.open_bucket(name)?;
+        // Gateways must be able to record that an upload has ended, or that a lifecycle rule was removed.
+        if name.is_s3_state() {
+            return Err(invalid(ArgumentKind::S3State));
+        }
+        let quota = Some(*quota).filter(|quota| *quota != Quota::default());
+        if quota == held.quota {
+            return Ok(Plan { changes: Vec::new(), response: described(stored, held) });
+        }
+        Ok(self.writing(stored, BucketSettings { quota, ..held.clone() }, false))
     }
 
     fn open_bucket(
@@ -254,9 +270,15 @@ pub fn new_settings(
     check_versioning(Versioning::Off, wanted)?;
     check_settings(wanted)?;
     check_s3_state(name, &BucketSettings::default(), wanted)?;
+    check_lock(wanted)?;
     let state = BucketState { versioning: wanted.versioning(), created_ms, is_deleted: false };
     let has_state = wanted.state.is_some() || wanted.rule == MergeRule::Consensus;
-    Ok(BucketSettings { state: has_state.then_some(state), revision: None, ..wanted.clone() })
+    Ok(BucketSettings {
+        state: has_state.then_some(state),
+        revision: None,
+        quota: None,
+        ..wanted.clone()
+    })
 }
 
 /// Validates a change of settings, and keeps what the client cannot change or does not know.
@@ -269,13 +291,20 @@ pub(crate) fn changed_settings(
         return Err(invalid(ArgumentKind::FixedSetting));
     }
     check_settings(wanted)?;
-    let mut settings =
-        BucketSettings { state: held.state, revision: held.revision, ..wanted.clone() };
+    let mut settings = BucketSettings {
+        state: held.state,
+        revision: held.revision,
+        quota: held.quota,
+        ..wanted.clone()
+    };
     if let Some(state) = wanted.state.filter(|state| state.versioning != held.versioning()) {
         settings = settings.with_versioning(state.versioning);
         check_versioning(held.versioning(), &settings)?;
     }
     settings.inline_bytes = wanted.inline_bytes.or(held.inline_bytes);
+    settings.lock = wanted.lock.or(held.lock);
+    settings.has_policy |= held.has_policy;
+    check_lock(&settings)?;
     if settings.surplus.is_empty() {
         settings.surplus = held.surplus.clone();
     }
@@ -300,6 +329,20 @@ fn check_s3_state(
         return Err(invalid(ArgumentKind::S3State));
     }
     Ok(())
+}
+
+/// A suspension or a time to live would not get round a lock, but writes would then be refused.
+fn check_lock(settings: &BucketSettings) -> Result<(), RequestError> {
+    let Some(lock) = settings.lock else { return Ok(()) };
+    if settings.versioning() != Versioning::Enabled || settings.ttl_ms.is_some() {
+        return Err(invalid(ArgumentKind::ObjectLock));
+    }
+    match lock.default_retention {
+        Some(it) if !(1..=it.mode.longest_ms()).contains(&it.duration_ms) => {
+            Err(invalid(ArgumentKind::Retention))
+        }
+        _ => Ok(()),
+    }
 }
 
 fn check_versioning(before: Versioning, settings: &BucketSettings) -> Result<(), RequestError> {

@@ -8,6 +8,7 @@ use std::str::FromStr;
 
 use kvorum_gossip::facts::NodeAddresses;
 use kvorum_protocol::limits::FLOOR_MIB_PER_S;
+use kvorum_protocol::message::DiskEncryption;
 use kvorum_protocol::text;
 use kvorum_ring::limits::MAX_ZONE_AND_MACHINE_BYTES;
 use kvorum_ring::{NodeId, PartitionCount, Weight, Zone};
@@ -88,6 +89,23 @@ struct Store {
     scrub_mib_per_s: Option<u64>,
     scrub_days: Option<u64>,
     background_floor_mib_per_s: Option<u64>,
+    encryption: Option<Encryption>,
+}
+
+#[derive(Clone, Copy, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+enum Encryption {
+    DmCrypt,
+    External,
+}
+
+impl From<Encryption> for DiskEncryption {
+    fn from(encryption: Encryption) -> DiskEncryption {
+        match encryption {
+            Encryption::DmCrypt => DiskEncryption::DmCrypt,
+            Encryption::External => DiskEncryption::External,
+        }
+    }
 }
 
 #[derive(Default, Deserialize)]
@@ -278,6 +296,7 @@ fn checked_store(store: Store) -> Result<StoreConfig, Invalid> {
         false => Err(Invalid::Range { key, value, min, max }),
     };
     Ok(StoreConfig {
+        encryption: store.encryption.map(DiskEncryption::from),
         segment_mib: within(
             "store.segment_mib",
             store.segment_mib.unwrap_or(default.segment_mib),

@@ -96,6 +96,9 @@ scrub_days = {scrub_days}
 # Background work, such as rebuilding and rebalancing, slows down for clients, but not below this rate in MiB per second, 1 to 1024.
 # `kv tasks floor` changes it until the next restart.
 {floor}
+# What encrypts all disks of this node: "dm-crypt", which the node checks at its start, or "external", which it cannot check.
+# A cluster refuses nodes without this setting after `kv cluster require-encryption`.
+{encryption}
 
 [log]
 # What to log to standard error: error, warn, info, debug or trace, or a filter like "info,kvorum_node=debug".
@@ -120,6 +123,10 @@ format = "{format}"
         fragments = match &paths.fragments {
             Some(path) => format!("fragments = {}", quoted_path(path)),
             None => "# fragments = \"../disk/fragments\"".to_owned(),
+        },
+        encryption = match store.encryption {
+            Some(encryption) => format!("encryption = {}", quoted(encryption.name())),
+            None => "# encryption = \"dm-crypt\"".to_owned(),
         },
         segment_mib = store.segment_mib,
         table_mib = store.table_mib,

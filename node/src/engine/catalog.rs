@@ -31,7 +31,9 @@ mod upkeep;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-use kvorum_protocol::message::{CatalogState, CatalogStatus, Nothing, OwnerCause, OwnerFailure};
+use kvorum_protocol::message::{
+    CatalogState, CatalogStatus, Features, Nothing, OwnerCause, OwnerFailure,
+};
 use kvorum_protocol::{BucketName, OperationId, Request, RequestError, Response};
 use kvorum_ring::{ClassId, NodeId};
 use kvorum_store::{Now, Token};
@@ -143,6 +145,11 @@ impl Engine {
             self.check_catalog_is_shared()?;
         }
         match request {
+            Request::BucketCreate(_) | Request::BucketSet(_) | Request::QuotaSet(_)
+                if request.needs() == Features::PROTECT =>
+            {
+                self.view.check_protects()
+            }
             // The others may have begun to import the buckets and tokens, and would then ignore this node's change.
             Request::BucketCreate(_)
             | Request::BucketSet(_)
@@ -184,7 +191,13 @@ impl Engine {
             CatalogPhase::Absent => CatalogState::Missing,
         };
         let conflicts = self.catalog.conflicts.iter().copied().collect();
-        CatalogStatus { state, revision: self.view.position().revision, conflicts }
+        CatalogStatus {
+            state,
+            revision: self.view.position().revision,
+            conflicts,
+            requires_encryption: self.view.epoch.requires_encryption,
+            encryption: None,
+        }
     }
 }
 
@@ -195,6 +208,7 @@ pub fn takes(request: &Request) -> bool {
         Request::BucketCreate(_)
             | Request::BucketSet(_)
             | Request::BucketDelete(_)
+            | Request::QuotaSet(_)
             | Request::BucketShow(_)
             | Request::BucketList(_)
             | Request::BucketVacancy { .. }
@@ -214,6 +228,7 @@ impl RequestContext<'_> {
         let intent = match request {
             Request::BucketCreate(set) => Intent::CreateBucket(set.bucket),
             Request::BucketSet(set) => Intent::SetBucket(set.bucket),
+            Request::QuotaSet(set) => Intent::SetQuota(set),
             Request::TokenCreate(create) => Intent::CreateToken(create),
             Request::BucketDelete(bucket) => {
                 self.check_not_stalled()?;

@@ -1,7 +1,9 @@
 //! The engine's input: requests, messages, store events and timer ticks.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use kvorum_protocol::BucketName;
 use kvorum_protocol::message::{Request, TaskKind};
 use kvorum_ring::NodeId;
 use kvorum_store::StoreEvent;
@@ -94,6 +96,8 @@ pub enum Input {
         /// Fragments that this node stores.
         held: u64,
     },
+    /// The bytes that open uploads have stored on this node, for each bucket with a quota of bytes.
+    UploadBytes(BTreeMap<BucketName, u64>),
     /// Fires the timers that are due. Required at [`next_deadline`](crate::engine::Engine::next_deadline), and harmless at any time.
     Tick,
 }

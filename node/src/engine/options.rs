@@ -31,6 +31,8 @@ pub struct EngineOptions {
     /// The interval between searches for abandoned uploads and archived contents. The default, 0, disables them. A node uses
     /// [`limits::ABANDONED_EVERY_MS`].
     pub abandoned_every_ms: u64,
+    /// The interval at which the usage of buckets with a quota is collected. With 0, usage is collected only for clients.
+    pub usage_every_ms: u64,
     /// The interval between the gets that ask all owners, for read repair. The others ask R owners first (`get/hedging.rs`). With the
     /// default, 0, every get asks all owners, and a strict one sends its result to all. A node uses [`limits::READ_ALL_EVERY_MS`].
     pub read_all_every_ms: u64,
@@ -60,6 +62,7 @@ impl Default for EngineOptions {
             stamp_ms: limits::STAMP_MS,
             ask_clock_every_ms: 0,
             abandoned_every_ms: 0,
+            usage_every_ms: 0,
             read_all_every_ms: 0,
             stream_after_records: 0,
             events: limits::EVENTS,

@@ -11,7 +11,8 @@ use std::collections::BTreeSet;
 use kvorum_antientropy::Sum;
 use kvorum_protocol::mergeable::Operation;
 use kvorum_protocol::message::{Request, RequestError, Response};
-use kvorum_protocol::{OperationId, Replaces};
+use kvorum_protocol::version::ConditionalWrite;
+use kvorum_protocol::{Change, OperationId, Replaces, VersionEdit};
 use kvorum_store::{Proposal, StoreEvent, StoreRequest, StoreWrite, Token};
 
 use crate::engine::effect::Effect;
@@ -524,6 +525,40 @@ planted_bugs! {
     RemovedFileUnnoticed = "448-removed-file-unnoticed",
     /// Bug 450: a get of metadata replies with its own record's head, although another owner's digest differs.
     HeadIgnoresDigests = "450-head-ignores-digests",
+    /// Bug 541: a version is removed although its retention is running.
+    RemovesRetained = "541-removes-retained",
+    /// Bug 542: a copied null version replaces one whose retention is running.
+    ReplacesRetainedNull = "542-replaces-retained-null",
+    /// Bug 543: a version is added beneath one whose retention is running, which changes that one's revision.
+    MovesRetained = "543-moves-retained",
+    /// Bug 544: all tags of a version can be changed although its retention is running.
+    RetagsRetained = "544-retags-retained",
+    /// Bug 545: a running retention can be shortened.
+    ShortensRetention = "545-shortens-retention",
+    /// Bug 546: the coordinator's own clock decides whether a retention has ended.
+    RetentionByOwnClock = "546-retention-by-own-clock",
+    /// Bug 547: a retention starts and ends by the clocks that the coordinator knows, however few they are.
+    RetentionByKnownClocks = "547-retention-by-known-clocks",
+    /// Bug 548: a default retention starts at the write time that the request names.
+    RetentionStartsAtWriteTime = "548-retention-starts-at-write-time",
+    /// Bug 549: a put may have both a lock and a time to live.
+    LockedVersionExpires = "549-locked-version-expires",
+    /// Bug 550: a client can seal or link fragments of a finished value.
+    SealsFinishedValue = "550-seals-finished-value",
+    /// Bug 551: maintenance continues a fragment that a client has begun, and seals the client's pieces.
+    RepairKeepsClientPieces = "551-repair-keeps-client-pieces",
+    /// Bug 552: in a `consensus` bucket, discarding an upload drops its fragments at once, although a finish may be in flight.
+    DiscardsDuringFinish = "552-discards-during-finish",
+    /// Bug 553: an owner that is being rebuilt reports the usage of its partitions.
+    UsageFromRebuildingOwner = "553-usage-from-rebuilding-owner",
+    /// Bug 554: while data is copied, the new owners report its usage.
+    UsageFromNewOwners = "554-usage-from-new-owners",
+    /// Bug 555: a node forgets the writes that it has admitted since the last totals.
+    QuotaIgnoresAdmitted = "555-quota-ignores-admitted",
+    /// Bug 556: a bucket that is over its quota refuses deletes.
+    QuotaRefusesDeletes = "556-quota-refuses-deletes",
+    /// Bug 557: a retry that exceeds the quota is told that nothing was applied.
+    QuotaDeniesRetry = "557-quota-denies-retry",
 }
 
 impl Planted {
@@ -543,6 +578,20 @@ pub(super) fn is_early_answer(armed: Option<Planted>, message: &PeerMessage) -> 
     let PeerMessage::Forwarded { response, .. } = message else { return false };
     let Response::Error { error } = &**response else { return false };
     Planted::EarlyAnswer.is_armed(armed) && error.settles_retry()
+}
+
+/// Whether a bug makes this write take every retention for ended.
+fn ignores_retention(bug: Planted, write: &ConditionalWrite) -> bool {
+    let culprit = match &write.change {
+        Change::Edit(_, edit) => match **edit {
+            VersionEdit::Retag { .. } => Planted::RetagsRetained,
+            VersionEdit::Retain { .. } => Planted::ShortensRetention,
+            _ => Planted::RemovesRetained,
+        },
+        _ if write.beneath.is_some() => Planted::MovesRetained,
+        _ => Planted::ReplacesRetainedNull,
+    };
+    bug == culprit
 }
 
 /// Injects bugs into the engine's inputs and effects.
@@ -649,15 +698,16 @@ impl Edge {
                 write.versioning = kvorum_protocol::Versioning::Off
             }
             (Some(Planted::PutUnversioned), Some(write))
-                if matches!(write.change, kvorum_protocol::Change::Value { .. }) =>
+                if matches!(write.change, Change::Value { .. }) =>
             {
                 write.versioning = kvorum_protocol::Versioning::Off
             }
             (Some(Planted::AbortDeletesValue), Some(write))
-                if matches!(write.change, kvorum_protocol::Change::Abort { .. }) =>
+                if matches!(write.change, Change::Abort { .. }) =>
             {
-                write.change = kvorum_protocol::Change::Delete
+                write.change = Change::Delete
             }
+            (Some(bug), Some(write)) if ignores_retention(bug, write) => write.passed_ms = u64::MAX,
             (Some(Planted::RefusalForgotten), Some(write)) => write.is_retry = false,
             (Some(Planted::NoHorizon), Some(write)) => {
                 write.operation = write.operation.at((proposal.wall_ms + 1) * 1_000)

@@ -423,9 +423,9 @@ fn messages_have_the_bytes_of_the_first_release() {
             let grown = [&bytes[..4], &[bytes[4] + 1], fields, &[0xc0], position].concat();
             assert_eq!(encode(&frame)[..], grown);
         } else if let PeerMessage::Epoch { epoch, catalog: Some(_) } = &frame.message {
-            // Likewise `departed`, within the epoch.
-            let (epoch_bytes, catalog) = bytes[6..].split_at(encode(&**epoch).len() - 1);
-            let grown = [&bytes[..6], &[bytes[6] + 1], &epoch_bytes[1..], &[0x90], catalog];
+            // Likewise `departed` and `requires_encryption`, within the epoch.
+            let (epoch_bytes, catalog) = bytes[6..].split_at(encode(&**epoch).len() - 2);
+            let grown = [&bytes[..6], &[bytes[6] + 2], &epoch_bytes[1..], &[0x90, 0xc2], catalog];
             assert_eq!(encode(&frame)[..], grown.concat());
         } else if !has_grown {
             assert_eq!(encode(&frame)[..], bytes, "{kind}");

@@ -244,6 +244,9 @@ impl Driver {
                 return self.parts.engine.handle(now, Input::FullSync(number));
             }
             BulkEffect::Fragments(count) => return self.parts.engine.handle(now, count.into()),
+            BulkEffect::UploadBytes(bytes) => {
+                return self.parts.engine.handle(now, Input::UploadBytes(bytes));
+            }
             BulkEffect::Pass { client, request_id, request } => (client, request_id, request),
             BulkEffect::Ask { task, request } => (ClientId::BULK, task, request),
             BulkEffect::Send { .. }
@@ -305,7 +308,9 @@ impl Driver {
             Err(error) => return self.refuse(now, (client, request_id), &request, error),
         };
         if Bulk::takes(&request) && knows_bucket {
-            if let Err(error) = self.parts.engine.check_bucket_is_current(now, &request) {
+            let engine = &mut self.parts.engine;
+            let checked = engine.check_bucket_is_current(now, &request);
+            if let Err(error) = checked.and_then(|()| engine.admit_to_quota(&request)) {
                 return self.refuse(now, (client, request_id), &request, error);
             }
             let retry_after_ms = RETRY_AFTER_MS;
@@ -378,6 +383,7 @@ impl Driver {
             }
             PeerEvent::Frame { peer, channel: Channel::Requests, .. }
             | PeerEvent::Gone { by: peer }
+            | PeerEvent::NotEncrypted { by: peer }
                 if !self.accepts_from(peer) => {}
             PeerEvent::Up { peer, purpose, link } => {
                 self.parts.cluster.greeted(peer, link.features);
@@ -414,6 +420,7 @@ impl Driver {
             }
             PeerEvent::Duplicate => self.fail(RunError::DuplicateNode(self.parts.me)),
             PeerEvent::Gone { .. } => self.stop_as_removed(),
+            PeerEvent::NotEncrypted { .. } => self.fail(RunError::NotEncrypted),
             PeerEvent::Announced { peer } => self.start_dialling(peer),
             PeerEvent::JoinRequest { member, answer } => {
                 // The requester may have disconnected.

@@ -54,6 +54,22 @@ pub enum RunError {
     /// The certificate has no recognised identity.
     #[error("the node's certificate cannot be used: {0}")]
     Certificate(#[from] NameError),
+    /// The cluster requires encrypted disks, and the node's settings name none.
+    #[error(
+        "the cluster requires encrypted disks: put this node's directories on such disks, and set `encryption` in the section [store] of \
+         its kvorum.toml"
+    )]
+    NotEncrypted,
+    /// The settings name dm-crypt, but sysfs does not confirm it.
+    #[error(
+        "kvorum.toml says encryption = \"dm-crypt\", but {} is not on a dm-crypt device: mount the encrypted disk. If the node cannot see \
+         the device, as with btrfs, ZFS or some containers, set encryption = \"external\"",
+        path.display()
+    )]
+    NotOnDmCrypt {
+        /// The first path that is not.
+        path: PathBuf,
+    },
     /// The node's certificate is another node's.
     #[error("kvorum.toml says this is node {configured}, its certificate says {certified}")]
     OtherNode {

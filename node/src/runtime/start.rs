@@ -11,6 +11,7 @@ use std::time::SystemTime;
 use kvorum_antientropy::LeafKey;
 use kvorum_gossip::{Membership, MembershipOptions};
 use kvorum_protocol::ContextKeys;
+use kvorum_protocol::message::Features;
 use kvorum_store::limits::DISK_BYTES_USEFUL;
 use kvorum_store::{
     DiskFiles, FragmentDirectory, IndexOpener, OpenError, Opened, Shard, ShardOptions, SledOpener,
@@ -29,7 +30,7 @@ use crate::engine::{ClusterView, Engine, EngineOptions, PaceOptions};
 use crate::epoch::Kept;
 use crate::limits::{
     ABANDONED_EVERY_MS, ASK_CLOCK_EVERY_MS, EXCHANGE_EVERY_MS, GC_EVERY_MS, MISSED_KEYS_BYTES,
-    READ_ALL_EVERY_MS, STEP_BYTES, STREAM_AFTER_RECORDS,
+    READ_ALL_EVERY_MS, STEP_BYTES, STREAM_AFTER_RECORDS, USAGE_EVERY_MS,
 };
 use crate::runtime::bulk::{BulkParts, BulkReport, BulkThread};
 use crate::runtime::clock::Clock;
@@ -51,6 +52,7 @@ use crate::runtime::peers::{
 use crate::runtime::resume::Known;
 use crate::runtime::storage::directory::{self, Directory};
 use crate::runtime::storage::disk_space::{DiskSpace, Disks};
+use crate::runtime::storage::encryption;
 use crate::runtime::storage::epoch_file::{self, EpochFile};
 use crate::runtime::storage::fragments_path::FragmentsPath;
 use crate::runtime::storage::index_memory::{MemoryNotice, index_limit_bytes};
@@ -91,6 +93,7 @@ pub(crate) async fn serve(
     stop: impl Future<Output = ()> + 'static,
 ) -> Result<(), RunError> {
     let clock = Clock::start();
+    encryption::check(root, &config)?;
     let mut directory = Directory::open(root)?;
     let (renewal, security) = Renewal::begin(home(&directory, &config), SystemTime::now())?;
     let ports = open_ports(&config, &security)?;
@@ -135,6 +138,7 @@ async fn work(directory: &mut Directory, config: &Config, ready: Ready) -> Resul
     let starts = directory.note_start()?;
     let last_loss = LastLoss::open(directory, &shard);
     let (cluster, resumed) = known.resume(directory, config, shard.store_id())?;
+    let required_features = check_features(config, &cluster)?;
 
     let (peer_events, peers) = mpsc::channel(limits::PEER_EVENTS);
     let (client_events, clients) = mpsc::channel(limits::CLIENT_EVENTS);
@@ -153,6 +157,7 @@ async fn work(directory: &mut Directory, config: &Config, ready: Ready) -> Resul
     let rejections = meters.rejections.clone();
     let process =
         Process::new(config, clock, known_members, (peer_events, bulk_handle), rejections);
+    process.address_book.require(required_features);
     let (access, known_access) = watch::channel(cluster.access().clone());
     let (revocation_lists, lists) = watch::channel(cluster.revocation_lists());
     let dialler = dialler(config, &security, &ports.peers, &process);
@@ -192,14 +197,24 @@ async fn work(directory: &mut Directory, config: &Config, ready: Ready) -> Resul
 
     let renewing = renewal.spawn(clock, lists, ports.endpoints(), meters);
     let accepting = start_accepting(ports, acceptors, driver_questions, &admitted);
-    tracing::info!(
-        node = %config.node.id, name = config.node.name, peers = %config.listen.peers, clients = %config.listen.clients,
-        starts, "ready"
-    );
+    log_ready(config, starts);
     let ended =
         driver.run(Inbox { peers, clients, workers, bulk, questions, saved, kept, stop }).await;
     accepting.iter().chain([&renewing]).for_each(JoinHandle::abort);
     ended
+}
+
+/// The features that the cluster requires of every member, if this node has them.
+fn check_features(config: &Config, cluster: &Cluster) -> Result<Features, RunError> {
+    let required = cluster.view().epoch.required_features();
+    if config.features().contains(required) { Ok(required) } else { Err(RunError::NotEncrypted) }
+}
+
+fn log_ready(config: &Config, starts: u64) {
+    tracing::info!(
+        node = %config.node.id, name = config.node.name, peers = %config.listen.peers, clients = %config.listen.clients,
+        starts, "ready"
+    );
 }
 
 /// A saver, and the results of its writes.
@@ -235,6 +250,7 @@ fn engine(directory: &Directory, config: &Config, cluster: &Cluster, kept: Kept)
         exchange_every_ms: EXCHANGE_EVERY_MS - rand::random_range(limits::EXCHANGE_JITTER_MS),
         gc_every_ms: GC_EVERY_MS,
         abandoned_every_ms: ABANDONED_EVERY_MS,
+        usage_every_ms: USAGE_EVERY_MS,
         ask_clock_every_ms: ASK_CLOCK_EVERY_MS,
         missed_keys_bytes: MISSED_KEYS_BYTES,
         read_all_every_ms: READ_ALL_EVERY_MS,
@@ -479,6 +495,7 @@ fn dialler(
         security: security.clone(),
         cluster: config.cluster.name.clone(),
         process: process.number,
+        features: config.features(),
         clock: process.clock,
         address_book: process.address_book.clone(),
         accepted: process.accepted.clone(),
@@ -540,6 +557,7 @@ fn acceptors(
         me,
         cluster: cluster.clone(),
         process: process.number,
+        features: config.features(),
         clock: process.clock,
         security: security.clone(),
         members: process.members.clone(),

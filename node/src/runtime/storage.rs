@@ -3,6 +3,7 @@
 mod catalog_file;
 pub(super) mod directory;
 pub(super) mod disk_space;
+pub(super) mod encryption;
 pub(super) mod epoch_file;
 pub(super) mod fragments_path;
 pub(super) mod index_memory;

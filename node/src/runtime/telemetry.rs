@@ -32,21 +32,25 @@ pub(crate) fn request_span(
     span
 }
 
+fn forwarded_span(peer: NodeId, hops: u8, request: &Request, partitions: PartitionCount) -> Span {
+    let span = tracing::debug_span!(
+        "forwarded",
+        %peer,
+        hops,
+        kind = request.name(),
+        operation = Empty,
+        bucket = Empty,
+        partition = Empty
+    );
+    describe(&span, request, partitions);
+    span
+}
+
 /// The span of a peer's request. Replies get none.
 pub(crate) fn peer_span(peer: NodeId, message: &PeerMessage, partitions: PartitionCount) -> Span {
     match message {
         PeerMessage::Forward { request, hops, .. } => {
-            let span = tracing::debug_span!(
-                "forwarded",
-                %peer,
-                hops,
-                kind = request.name(),
-                operation = Empty,
-                bucket = Empty,
-                partition = Empty
-            );
-            describe(&span, request, partitions);
-            span
+            forwarded_span(peer, *hops, request, partitions)
         }
         PeerMessage::Replicate { key, .. } | PeerMessage::Accept { key, .. } => {
             tracing::trace_span!("replicate", %peer, bucket = %key.bucket, partition = key.partition.0)
@@ -79,6 +83,9 @@ pub(crate) fn peer_span(peer: NodeId, message: &PeerMessage, partitions: Partiti
         | PeerMessage::Epoch { .. }
         | PeerMessage::Edits { .. }
         | PeerMessage::AskPosition
+        | PeerMessage::AskUsage { .. }
+        | PeerMessage::Usage { .. }
+        | PeerMessage::UsageTotals { .. }
         | PeerMessage::Position { .. }
         | PeerMessage::Confirm { .. }
         | PeerMessage::Confirmed { .. }

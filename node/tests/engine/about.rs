@@ -19,7 +19,7 @@ fn described(content_type: &str, written_ms: Option<u64>) -> About {
     let tags = [("year".to_owned(), "2024".to_owned())];
     let content_type = Some(content_type.to_owned());
     let description = Description { content_type, ..Description::of_tags(tags) };
-    About { written_ms, description: Some(description.into()) }
+    About { written_ms, description: Some(description.into()), lock: None }
 }
 
 fn put(cluster: &mut Cluster, node: usize, value: &str, about: About) -> Response {

@@ -334,7 +334,7 @@ impl World {
     fn about(&mut self) -> About {
         let name = self.dice.pick(&["", "tag"]).to_owned();
         let description = Description::of_tags([(name, "value".to_owned())]).into();
-        let described = About { written_ms: Some(7), description: Some(description) };
+        let described = About { written_ms: Some(7), description: Some(description), lock: None };
         self.dice.pick(&[About::default(), described])
     }
 
@@ -729,7 +729,11 @@ impl World {
             let reason = self.dice.pick(&[StoreRefusal::Closing, StoreRefusal::DiskFull]);
             return self.handle(Input::Store(StoreEvent::Refused { token, reason }));
         }
-        let rebuilding = self.dice.one_in(6);
+        self.answer_request(request);
+    }
+
+    fn answer_request(&mut self, request: StoreRequest) {
+        let (token, rebuilding) = (request.token(), self.dice.one_in(6));
         let event = match request {
             StoreRequest::Write { write, .. } => {
                 self.unsynced.push_back(token);
@@ -776,6 +780,7 @@ impl World {
             | StoreRequest::Release { .. }
             | StoreRequest::Sync { .. }
             | StoreRequest::Recent { .. }
+            | StoreRequest::Usage { .. }
             | StoreRequest::BeginRebuilding { .. } => {
                 StoreEvent::Refused { token, reason: StoreRefusal::Closing }
             }

@@ -1,5 +1,6 @@
 //! Tests of bulk machines with real fragment files on simulated disks. Each test controls which nodes are up and which messages are lost.
 
+mod forgery;
 mod migration;
 mod placements;
 mod reconstruction;
@@ -172,6 +173,7 @@ impl Nodes {
                 }
                 BulkEffect::FullSync(number) => self.tell(node, BulkInput::FullySynced(number)),
                 BulkEffect::Fragments(count) => self.nodes[node].count = Some(count),
+                BulkEffect::UploadBytes(_) => {}
                 BulkEffect::LookUpUpload(query)
                     if self.is_paused && is_for(&query, TaskKind::Moves) =>
                 {
@@ -219,14 +221,16 @@ impl Nodes {
                 next: None,
                 large: None,
             }),
-            Request::Get(get) if get.options.strict => Response::Get(GetDone {
-                values: self.held.clone(),
-                context: None,
-                complete: true,
-                owners: 2,
-                fallbacks: 0,
-                needed: 2,
-            }),
+            Request::Get(get) | Request::GetStored(get) if get.options.strict || get.about_only => {
+                Response::Get(GetDone {
+                    values: self.held.clone(),
+                    context: None,
+                    complete: true,
+                    owners: 2,
+                    fallbacks: 0,
+                    needed: 2,
+                })
+            }
             other => panic!("{other:?}"),
         }
     }

@@ -55,6 +55,31 @@ crate::wire_enum! {
     }
 }
 
+crate::wire_enum! {
+    /// What encrypts a node's disks.
+    #[derive(Copy)]
+    pub enum DiskEncryption {
+        /// dm-crypt, which the node has checked at its start.
+        1 = DmCrypt,
+        /// Something that the node cannot check, such as a cloud's volumes or ZFS.
+        2 = External,
+    } else {
+        /// A kind that a later version added.
+        Other
+    }
+}
+
+impl DiskEncryption {
+    /// Its name in a node's settings and in output.
+    pub fn name(self) -> &'static str {
+        match self {
+            DiskEncryption::DmCrypt => "dm-crypt",
+            DiskEncryption::External => "external",
+            DiskEncryption::Other(_) => "other",
+        }
+    }
+}
+
 crate::wire_struct! {
     /// A node's copy of the catalog.
     pub struct CatalogStatus {
@@ -64,5 +89,9 @@ crate::wire_struct! {
         pub revision: u64,
         /// Peers that have another catalog. The node treats them as down.
         pub conflicts: Vec<NodeId>,
+        /// The cluster [requires encrypted disks](super::ChangeStep::RequireEncryption).
+        pub requires_encryption: bool = false,
+        /// The node's setting `encryption`, if it has one.
+        pub encryption: Option<DiskEncryption> = None,
     }
 }

@@ -51,6 +51,8 @@ crate::wire_enum! {
         5 = AllowConsensus,
         /// Starts the catalog of buckets and tokens, which finishes an upgrade. Releases without it can no longer be members.
         6 = StartCatalog,
+        /// Requires encrypted disks, for good. Nodes without the setting `encryption` can no longer be members.
+        7 = RequireEncryption,
     }
 }
 
@@ -217,6 +219,12 @@ crate::wire_enum! {
         /// No member with data would remain.
         #[error("no member that holds data would be left")]
         10 = NobodyLeft,
+        /// A member's settings do not say that its disks are encrypted.
+        #[error("{node} runs without the setting `encryption`: move it to encrypted disks, set that, and restart it")]
+        11 = NotEncrypted {
+            /// The node's name.
+            node: String,
+        },
     } else {
         /// A reason that a later version added.
         #[error("reason {0} of a later version")]

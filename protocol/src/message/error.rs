@@ -9,6 +9,7 @@ use crate::context::ContextError;
 use crate::limits;
 use crate::mergeable::OperationRefusal;
 use crate::message::change::ChangeRefusal;
+use crate::message::usage::QuotaKind;
 use crate::version::{MintRefusal, OperationId};
 
 crate::wire_enum! {
@@ -225,6 +226,17 @@ crate::wire_enum! {
         /// The bucket's settings have changed since they were read. Nothing was applied. Read them again, and repeat the change.
         #[error("the bucket's settings have changed since they were read")]
         45 = BucketChanged,
+        /// The write would remove or change a version that has a legal hold or a running retention. Nothing was applied.
+        #[error("the version is protected by Object Lock")]
+        46 = Locked,
+        /// The write would take the bucket over its quota. Nothing was applied. Deletes still work.
+        #[error("the bucket's quota of {limit} {what} is used up")]
+        47 = QuotaExceeded {
+            /// What the quota limits.
+            what: QuotaKind,
+            /// The limit.
+            limit: u64,
+        },
     } else {
         /// An error that a later version added.
         #[error("error {0} of a later version")]
@@ -317,6 +329,8 @@ impl RequestError {
             | RequestError::LargeValue
             | RequestError::OldNode { .. }
             | RequestError::MemoryFull
+            | RequestError::Locked
+            | RequestError::QuotaExceeded { .. }
             | RequestError::DiskFull => ErrorClass::Refused,
             // An unknown error may mean anything, so nothing may be concluded about the write.
             RequestError::AppliedBelowW { .. }
@@ -341,6 +355,7 @@ impl RequestError {
                 | RequestError::NoSuchVersion
                 | RequestError::TooManyVersions
                 | RequestError::NeedsUpload
+                | RequestError::Locked
                 | RequestError::InvalidArgument { argument: ArgumentKind::NothingToDelete }
         )
     }
@@ -584,12 +599,27 @@ crate::wire_enum! {
         /// A token whose creation time is far ahead, or not after that of every token that the cluster has forgotten.
         #[error("the token's creation time is too old or too far ahead: check this machine's clock, and create a new token")]
         35 = TokenTime,
-        /// A time to live or versioning for a bucket of the S3 gateways' own records.
-        #[error("this bucket holds the S3 gateways' records, which must not expire or keep versions")]
+        /// A time to live, versioning or a quota for a bucket of the S3 gateways' own records.
+        #[error("this bucket holds the S3 gateways' records, which must not expire, keep versions or have a quota")]
         36 = S3State,
         /// A limit for inline values that is out of range, or in a bucket of another rule.
         #[error("the limit for values without erasure coding needs the rule consensus, and 128 KiB to 1 MiB")]
         37 = InlineBytes,
+        /// A retention or a legal hold in a bucket without Object Lock, or on a delete marker.
+        #[error("a retention or a legal hold needs a value in a bucket with Object Lock")]
+        38 = NoObjectLock,
+        /// Object Lock for a bucket without enabled versioning or with a time to live, or such a change of a bucket that has it.
+        #[error("a bucket with Object Lock keeps versioning enabled, and has no time to live")]
+        39 = ObjectLock,
+        /// A retention that ends too far ahead, or a default retention of no time.
+        #[error("a retention lasts at most 10 years in compliance mode, and 1,000 in governance mode")]
+        40 = Retention,
+        /// A value with an expiry that would also be locked, perhaps by its bucket's default retention.
+        #[error("a locked version cannot have a time to live")]
+        41 = LockedExpiry,
+        /// Object Lock, a policy, a quota or required encryption in a cluster that earlier releases could still join.
+        #[error("the cluster's upgrade is not finished: run kv cluster upgrade finish")]
+        42 = UnfinishedUpgrade,
     } else {
         /// A kind that a later version added.
         #[error("argument {0}")]

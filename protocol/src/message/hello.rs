@@ -64,10 +64,15 @@ impl Features {
     pub const STATE_REPLACEMENT: Features = Features(16384);
     /// The node exports its tokens for a backup.
     pub const TOKEN_EXPORT: Features = Features(32768);
+    /// The node enforces Object Lock, quotas and required encryption. The client knows their errors, and as a gateway evaluates policies.
+    pub const PROTECT: Features = Features(65536);
+    /// Between nodes only, and not among the [known](Features::KNOWN) ones: the node's settings say that its disks are encrypted.
+    pub const ENCRYPTED_DISKS: Features = Features(131072);
 
     /// All features known to this release.
-    pub const KNOWN: Features =
-        Features(1 | 2 | 4 | 8 | 16 | 32 | 64 | 128 | 256 | 2048 | 4096 | 8192 | 16384 | 32768);
+    pub const KNOWN: Features = Features(
+        1 | 2 | 4 | 8 | 16 | 32 | 64 | 128 | 256 | 2048 | 4096 | 8192 | 16384 | 32768 | 65536,
+    );
 
     /// Whether this set includes all features of `other`.
     pub fn contains(self, other: Features) -> bool {

@@ -17,6 +17,7 @@ use super::upload::{
     BeginUpload, FinishUpload, GetRange, LocatePart, PlacePart, PutFragment, PutPiece, SealPart,
     TakeParts, UploadRequest,
 };
+use super::usage::{Quota, QuotaSet, UsageAsk};
 use super::versions::{EditVersion, GetVersions, ListVersions};
 use super::watch::{BatchGetState, GetState, RecentKeys};
 use super::why::Why;
@@ -27,6 +28,7 @@ use crate::codec::{self, DecodeError, Invalid, Reader, Surplus, Wire, Writer};
 use crate::context::Context;
 use crate::key::{BucketName, Key};
 use crate::limits;
+use crate::lock::BucketLock;
 use crate::mergeable::{Operation, Stamped, State};
 use crate::session::SessionToken;
 use crate::version::{OperationId, Replaces, Versioning};
@@ -387,6 +389,10 @@ crate::wire_enum! {
         },
         /// All access tokens with their digests and S3 secrets, for a backup. Answered by `ExportedTokens`. Operator only.
         46 = TokenExport(nothing: Nothing),
+        /// Set or remove a bucket's quota. Answered by `Buckets`. Operator only.
+        47 = QuotaSet(set: QuotaSet),
+        /// The keys, versions and bytes of buckets, from the nodes' counters. Answered by `Usage`.
+        48 = Usage(ask: UsageAsk),
         /// Start the upload of a large value. Answered by `Put`; the actor of its dot is the upload id.
         50 = BeginUpload(begin: BeginUpload),
         /// Ask where to store a part. Answered by `Placed`.
@@ -419,7 +425,7 @@ crate::wire_enum! {
         84 = GetVersions(get: GetVersions),
         /// List keys with their metadata. Answered by `VersionPage`.
         85 = ListVersions(list: ListVersions),
-        /// Remove a version, or change its tags. Answered by `Put`.
+        /// Remove a version, or change its tags or its lock. Answered by `Put`.
         86 = EditVersion(edit: EditVersion),
         /// List keys with their digests. It is always a quorum listing, and never partial. Answered by `Digests`.
         87 = ListDigests(list: List),
@@ -443,6 +449,9 @@ impl Request {
 
     /// The features that a node needs for this request. An older node would silently ignore part of it, or fail without naming the cause.
     pub fn needs(&self) -> Features {
+        if self.needs_protection() {
+            return Features::PROTECT;
+        }
         let is_conditional = |replaces| matches!(replaces, &Replaces::Revision { .. });
         let says_something = match self.bare() {
             Request::Put(Put { replaces, .. })
@@ -499,6 +508,22 @@ impl Request {
             _ => false,
         };
         if says_something { Features::ABOUT } else { Features::NONE }
+    }
+
+    fn needs_protection(&self) -> bool {
+        match self.bare() {
+            Request::Put(Put { about, .. }) | Request::FinishUpload(FinishUpload { about, .. }) => {
+                about.lock.is_some()
+            }
+            Request::BatchPut(batch) => batch.about.iter().any(|about| about.lock.is_some()),
+            Request::EditVersion(EditVersion { edit, .. }) => edit.sets_lock() || edit.unlocks(),
+            Request::BucketCreate(set) | Request::BucketSet(set) => {
+                set.bucket.settings.needs_protection()
+            }
+            Request::Change(change) => change.step == ChangeStep::RequireEncryption,
+            Request::QuotaSet(_) | Request::Usage(_) => true,
+            _ => false,
+        }
     }
 
     /// The operation id, if this is a retried write.
@@ -618,6 +643,12 @@ pub struct BucketSettings {
     /// The largest value that clients store without erasure coding, within [`limits::BUCKET_INLINE_BYTES`]. It needs the rule `consensus`.
     /// `None` means the highest limit, and in a change of settings keeps it as it is.
     pub inline_bytes: Option<u32>,
+    /// Object Lock. In a change of settings, `None` keeps it as it is.
+    pub lock: Option<BucketLock>,
+    /// The bucket may have an S3 policy or public access block, which gateways must read before they allow a call. It is never cleared.
+    pub has_policy: bool,
+    /// Its quota. Only [`Request::QuotaSet`] changes it.
+    pub quota: Option<Quota>,
     /// Settings of a later version.
     pub surplus: Surplus,
 }
@@ -650,6 +681,11 @@ impl BucketSettings {
     /// The largest value that clients store without erasure coding.
     pub fn inline_limit(&self) -> usize {
         self.inline_bytes.map_or(limits::INLINE_VALUE_BYTES, |bytes| bytes as usize)
+    }
+
+    /// Whether a setting needs nodes and gateways with [`Features::PROTECT`].
+    pub fn needs_protection(&self) -> bool {
+        self.lock.is_some() || self.has_policy
     }
 
     /// As in [`BucketState::is_deleted`].
@@ -697,40 +733,59 @@ impl BucketSettings {
 
 impl Wire for BucketSettings {
     fn write(&self, writer: &mut Writer<'_>) {
-        let names_inline = self.inline_bytes.is_some() || !self.surplus.is_empty();
-        let names_revision = self.revision.is_some() || names_inline;
-        let names_state = self.state.is_some() || names_revision;
-        let named = u32::from(names_state) + u32::from(names_revision) + u32::from(names_inline);
-        writer.array(5 + named + self.surplus.count());
+        // Trailing fields that are not set are omitted.
+        let is_set = [
+            self.state.is_some(),
+            self.revision.is_some(),
+            self.inline_bytes.is_some(),
+            self.lock.is_some(),
+            self.has_policy,
+            self.quota.is_some() || !self.surplus.is_empty(),
+        ];
+        let appended = is_set.iter().rposition(|is_set| *is_set).map_or(0, |last| last as u32 + 1);
+        writer.array(5 + appended + self.surplus.count());
         self.class.write(writer);
         self.rule.write(writer);
         self.r.write(writer);
         self.w.write(writer);
         self.ttl_ms.write(writer);
-        if names_state {
+        if appended > 0 {
             self.state.write(writer);
         }
-        if names_revision {
+        if appended > 1 {
             self.revision.write(writer);
         }
-        if names_inline {
+        if appended > 2 {
             self.inline_bytes.write(writer);
+        }
+        if appended > 3 {
+            self.lock.write(writer);
+        }
+        if appended > 4 {
+            self.has_policy.write(writer);
+        }
+        if appended > 5 {
+            self.quota.write(writer);
         }
         writer.encoded(self.surplus.encoded());
     }
 
     fn read(reader: &mut Reader) -> Result<BucketSettings, DecodeError> {
         let mut fields = reader.open()?;
-        let class = reader.field(&mut fields)?;
-        let rule = reader.field(&mut fields)?;
-        let r = reader.field(&mut fields)?;
-        let w = reader.field(&mut fields)?;
-        let ttl_ms = reader.field(&mut fields)?;
-        let state = reader.field_or(&mut fields, || None)?;
-        let revision = reader.field_or(&mut fields, || None)?;
-        let inline_bytes = reader.field_or(&mut fields, || None)?;
-        let surplus = reader.close_keeping(fields)?;
-        Ok(BucketSettings { class, rule, r, w, ttl_ms, state, revision, inline_bytes, surplus })
+        Ok(BucketSettings {
+            class: reader.field(&mut fields)?,
+            rule: reader.field(&mut fields)?,
+            r: reader.field(&mut fields)?,
+            w: reader.field(&mut fields)?,
+            ttl_ms: reader.field(&mut fields)?,
+            state: reader.field_or(&mut fields, || None)?,
+            revision: reader.field_or(&mut fields, || None)?,
+            inline_bytes: reader.field_or(&mut fields, || None)?,
+            lock: reader.field_or(&mut fields, || None)?,
+            has_policy: reader.field_or(&mut fields, || false)?,
+            quota: reader.field_or(&mut fields, || None)?,
+            surplus: reader.close_keeping(fields)?,
+        })
     }
 }
 

@@ -11,6 +11,7 @@ use super::request::{Bucket, Nothing};
 use super::upload::{
     PartHolders, PieceDone, Placed, RangeDone, Sealed, UnverifiedRange, UploadedParts,
 };
+use super::usage::UsageDone;
 use super::versions::{KeyVersions, VersionPage};
 use super::watch::{BatchStateDone, DigestPage, KeyState, RecentPage};
 use super::why::WhyDone;
@@ -346,6 +347,8 @@ crate::wire_enum! {
         43 = RevocationLists(done: RevocationLists),
         /// All access tokens with their digests and S3 secrets.
         46 = ExportedTokens(done: ExportedTokens),
+        /// The usage of buckets.
+        48 = Usage(done: UsageDone),
         /// Where to store a part of a large value.
         51 = Placed(done: Placed),
         /// A piece was stored, but is not durable yet.

@@ -20,7 +20,7 @@ crate::wire_struct! {
 }
 
 crate::wire_struct! {
-    /// Removes one version of a key, or changes its tags.
+    /// Removes one version of a key, or changes its tags or its lock.
     pub struct EditVersion {
         /// The bucket.
         pub bucket: BucketName,

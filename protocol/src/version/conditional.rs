@@ -44,6 +44,10 @@ pub struct ConditionalWrite {
     pub versioning: Versioning,
     /// For the beginning of an upload: how long it may stay open.
     pub upload_ttl_ms: Option<u64>,
+    /// A time that the clocks of most members have reached; 0 if too few are known. A retention has ended only if it is not later.
+    pub passed_ms: u64,
+    /// Whether deleting a key without a value adds a delete marker. A bucket that is over its quota must not grow that way.
+    pub marks_absent: bool,
     /// Another attempt may still arrive.
     pub is_retry: bool,
     /// This attempt or another may have been applied.
@@ -73,6 +77,8 @@ pub enum Decision {
     NoSuchVersion,
     /// It would make a version's metadata invalid.
     InvalidTags,
+    /// It would remove or change a protected version.
+    Locked,
     /// Its id is not above the horizon, so it may have been forgotten. This is the highest time that the key has seen.
     Stale(u64),
     /// Its id is far ahead of the coordinator's clock. Applying it would make the ids of other clients stale.
@@ -97,6 +103,7 @@ fn pack(operation: OperationId, decision: Decision, is_version: bool) -> Entry {
         Decision::NeedsUpload => (6, 0),
         Decision::NoSuchVersion => (7, 0),
         Decision::InvalidTags => (8, 0),
+        Decision::Locked => (10, 0),
         Decision::Stale(_) | Decision::Premature | Decision::NeedsArchive => {
             unreachable!("such a write changes nothing")
         }
@@ -119,6 +126,7 @@ fn unpack(entry: &Entry) -> (OperationId, Decision) {
         5 => Decision::TooManyVersions,
         6 => Decision::NeedsUpload,
         7 => Decision::NoSuchVersion,
+        10 => Decision::Locked,
         _ => Decision::InvalidTags,
     };
     (OperationId(operation), decision)
@@ -217,8 +225,12 @@ impl VersionSet {
             {
                 Some(Decision::ConditionFailed(revision))
             }
-            Change::Edit(revision, edit) => self.edited(*revision, edit).err(),
-            Change::Delete if revision == 0 && !self.marks_deletes(write.versioning) => {
+            _ if self.displaces_protected(write) => Some(Decision::Locked),
+            Change::Edit(revision, edit) => self.edited(*revision, edit, write.passed_ms).err(),
+            Change::Delete
+                if revision == 0
+                    && !(write.marks_absent && self.marks_deletes(write.versioning)) =>
+            {
                 Some(Decision::NothingToDelete)
             }
             Change::Begin { .. } if self.uploads().count() >= limits::CONSENSUS_UPLOADS => {
@@ -256,12 +268,13 @@ impl VersionSet {
             Change::Delete if is_marker => Some(version(Bytes::new(), None, None)),
             Change::Delete | Change::Abort { .. } => None,
             Change::Edit(revision, edit) => {
-                let (dot, new) = self.edited(revision, &edit).expect("it was not refused");
+                let (dot, new) =
+                    self.edited(revision, &edit, write.passed_ms).expect("it was not refused");
                 return self.replace(|_, it| it.0 == dot, new.map(|new| (dot, new)));
             }
             Change::Stamped(_) | Change::Operation(_) => unreachable!("these need other rules"),
         };
-        let dot = Dot::new(ended.unwrap_or(actor_of(operation)), revision);
+        let dot = Dot::new(ended.unwrap_or_else(|| self.unused_actor(operation)), revision);
         if !keeps_value {
             self.note(HistoryEntry {
                 revision,
@@ -275,6 +288,16 @@ impl VersionSet {
             },
             version.map(|version| (dot, version)),
         );
+    }
+
+    /// The actor of a new version or upload. Clients choose their operation ids, and one with the actor of an existing version would
+    /// share its fragments and its archived contents. Aborting such an upload would even remove that version.
+    fn unused_actor(&self, operation: OperationId) -> Actor {
+        let mut actor = actor_of(operation);
+        while self.clock.get(actor) > 0 {
+            actor.0 = actor.0.wrapping_add(1);
+        }
+        actor
     }
 
     pub(super) fn replace(

@@ -18,6 +18,7 @@ use super::mint::Change;
 use super::set::{Version, VersionSet};
 use crate::about::{About, INCOMPLETE_TAG, Tag};
 use crate::limits;
+use crate::lock::Retention;
 
 crate::wire_enum! {
     /// Whether a bucket's writes keep the values that they replace.
@@ -76,6 +77,37 @@ crate::wire_enum! {
             /// The tags to set.
             tags: Vec<Tag>,
         },
+        /// Sets or removes its retention. A running one can only be [extended](Retention::extends), unless it is bypassed.
+        3 = Retain {
+            /// The new retention.
+            retention: Option<Retention>,
+            /// Ignore a retention in governance mode.
+            bypass: bool,
+        },
+        /// Places or lifts its legal hold.
+        4 = Hold {
+            /// False lifts it.
+            hold: bool,
+        },
+        /// Removes it, even under a retention in governance mode.
+        5 = RemoveBypassing,
+    }
+}
+
+impl VersionEdit {
+    /// Whether it ignores a retention in governance mode.
+    pub fn bypasses_governance(&self) -> bool {
+        matches!(self, VersionEdit::RemoveBypassing | VersionEdit::Retain { bypass: true, .. })
+    }
+
+    /// Whether it can end a protection early, which needs the right [`UNLOCK`](crate::Rights::UNLOCK).
+    pub fn unlocks(&self) -> bool {
+        self.bypasses_governance() || *self == VersionEdit::Hold { hold: false }
+    }
+
+    /// Whether it sets a part of the version's lock.
+    pub fn sets_lock(&self) -> bool {
+        matches!(self, VersionEdit::Retain { .. } | VersionEdit::Hold { .. })
     }
 }
 
@@ -226,22 +258,6 @@ impl VersionSet {
         self.live() as usize * 10 >= limits::VERSIONS * 9 || bytes * 10 >= limits::SIBLING_BYTES * 9
     }
 
-    /// The version's dot, and its new state unless it is removed.
-    pub(super) fn edited(
-        &self,
-        revision: u64,
-        edit: &VersionEdit,
-    ) -> Result<(Dot, Option<Version>), Decision> {
-        let found = self.written().find(|(dot, _)| dot.counter == revision);
-        let (dot, version) = found.ok_or(Decision::NoSuchVersion)?;
-        let VersionEdit::Retag { prefix, tags } = edit else { return Ok((*dot, None)) };
-        let about = version.about.retagged(prefix, tags);
-        match about.is_valid() {
-            true => Ok((*dot, Some(Version { about, ..version.clone() }))),
-            false => Err(Decision::InvalidTags),
-        }
-    }
-
     /// Whether a version or an open upload has expired by `wall_ms`.
     pub fn has_expired(&self, wall_ms: u64) -> bool {
         self.versions.iter().any(|(_, it)| is_expired(it, wall_ms))
@@ -256,7 +272,7 @@ impl VersionSet {
         let has_older = self.written().any(|(_, it)| !is_expired(it, wall_ms));
         let current = self.current().filter(|(_, it)| has_older && is_expired(it, wall_ms));
         let marker = current.map(|(dot, it)| {
-            let mut about = About { written_ms: it.expires_at_ms, description: None };
+            let mut about = About { written_ms: it.expires_at_ms, ..About::default() };
             // The history beneath the marker is as incomplete as before.
             if let Some(tag) = it.about.tags().iter().find(|tag| tag.name == INCOMPLETE_TAG) {
                 about = about.retagged(INCOMPLETE_TAG, std::slice::from_ref(tag));

@@ -417,7 +417,7 @@ impl VersionSet {
         let bytes = mergeable::operate(self, event, &applied).map_err(MintRefusal::Operation)?;
         // An imported state may be older than the current one.
         let written_ms = about.written_ms.max(self.written_ms());
-        Ok(Content::of_bytes(bytes, None, About { written_ms, description: None }))
+        Ok(Content::of_bytes(bytes, None, About { written_ms, ..About::default() }))
     }
 
     /// Rejects empty deletes and enforces the sibling limit. That limit also applies if a context covers no live version.

@@ -14,6 +14,7 @@ use crate::about::{About, Description, Tag};
 use crate::codec::{DecodeError, Invalid, Reader, Surplus, Wire, Writer};
 use crate::large::ContentHash;
 use crate::limits;
+use crate::lock::Lock;
 
 crate::wire_struct! {
     /// An archived version. Unknown fields are not preserved, so a version that has some is never archived.
@@ -37,20 +38,48 @@ crate::wire_struct! {
     }
 }
 
-crate::wire_struct! {
-    /// The fields that most small versions lack.
-    #[derive(Default)]
-    pub struct PackedRest {
-        /// As in [`Archived::hash`].
-        pub hash: Option<ContentHash>,
-        /// As in [`Archived::large`].
-        pub large: Option<ArchivedManifest>,
-        /// As in [`Version::expires_at_ms`].
-        pub expires_at_ms: Option<u64>,
-        /// The first eight bytes of the operation id, if they differ from the actor.
-        pub operation_start: Option<u64>,
-        /// As in [`HistoryEntry::is_null`].
-        pub is_null: bool,
+/// The fields that most small versions lack.
+#[derive(Clone, Debug, PartialEq, Eq, Default)]
+pub struct PackedRest {
+    /// As in [`Archived::hash`].
+    pub hash: Option<ContentHash>,
+    /// As in [`Archived::large`].
+    pub large: Option<ArchivedManifest>,
+    /// As in [`Version::expires_at_ms`].
+    pub expires_at_ms: Option<u64>,
+    /// The first eight bytes of the operation id, if they differ from the actor.
+    pub operation_start: Option<u64>,
+    /// As in [`HistoryEntry::is_null`].
+    pub is_null: bool,
+    /// As in [`About::lock`]. Omitted if there is none.
+    pub lock: Option<Box<Lock>>,
+}
+
+impl Wire for PackedRest {
+    fn write(&self, writer: &mut Writer<'_>) {
+        writer.array(5 + u32::from(self.lock.is_some()));
+        self.hash.write(writer);
+        self.large.write(writer);
+        self.expires_at_ms.write(writer);
+        self.operation_start.write(writer);
+        self.is_null.write(writer);
+        if self.lock.is_some() {
+            self.lock.write(writer);
+        }
+    }
+
+    fn read(reader: &mut Reader) -> Result<PackedRest, DecodeError> {
+        let mut fields = reader.open()?;
+        let rest = PackedRest {
+            hash: reader.field(&mut fields)?,
+            large: reader.field(&mut fields)?,
+            expires_at_ms: reader.field(&mut fields)?,
+            operation_start: reader.field(&mut fields)?,
+            is_null: reader.field(&mut fields)?,
+            lock: reader.field_or(&mut fields, || None)?,
+        };
+        reader.close(fields)?;
+        Ok(rest)
     }
 }
 
@@ -134,6 +163,7 @@ impl PackedVersion {
             expires_at_ms: version.expires_at_ms,
             operation_start: Some(operation_start).filter(|start| *start != dot.actor.0),
             is_null,
+            lock: version.about.lock.clone(),
         };
         let texts = texts_of(&version.about).into_iter().enumerate().map(|(index, text)| {
             (previous.texts.get(index) != Some(&text)).then(|| PackedText(text.to_owned()))
@@ -184,7 +214,7 @@ impl PackedVersion {
             expires_at_ms: rest.expires_at_ms,
             large: None,
             archived: Some(Box::new(archived)),
-            about: About { written_ms, description: description_of(texts) },
+            about: About { written_ms, description: description_of(texts), lock: rest.lock },
             surplus: Surplus::NONE,
         };
         Ok(((Dot::new(self.actor, revision), version), rest.is_null))

@@ -16,8 +16,8 @@
 //! **Encoding** is the same on the wire and in the log. Unknown fields are preserved, and a set is encoded only once ([`EncodedSet`]).
 //! - Set: `[clock, versions, deletions]`, then optionally the [`Agreement`] and the archived versions (`packed.rs`).
 //! - Clock: `[actor, counter, actor, counter, ...]`.
-//! - Version: `[actor, counter, operation, superseded, value, expiry or nil]`, then optionally `large`, write time, description and
-//!   `retried`.
+//! - Version: `[actor, counter, operation, superseded, value, expiry or nil]`, then optionally `large`, write time, description,
+//!   `retried` and lock.
 //! - Deletion: `[actor, counter, operation, superseded]`, then optionally `retried`.
 
 use std::cmp::{Ordering, Reverse};
@@ -573,7 +573,7 @@ const GATHERED_BYTES: usize = 512;
 impl VersionSet {
     /// The digest of the live versions.
     pub fn live_digest(&self) -> LiveDigest {
-        // With consensus, tags can change while the dot stays.
+        // With consensus, tags and locks can change while the dot stays.
         let has_tags = |it: &Version| self.agreement.is_some() && it.about.description.is_some();
         let hash = match &self.versions[..] {
             [] => return LiveDigest::NOTHING,
@@ -581,6 +581,7 @@ impl VersionSet {
                 if version.value.len() <= GATHERED_BYTES
                     && version.large.is_none()
                     && version.archived.is_none()
+                    && version.about.lock.is_none()
                     && !has_tags(version) =>
             {
                 gathered(*dot, version)
@@ -598,6 +599,9 @@ impl VersionSet {
                     }
                     if has_tags(version) {
                         hasher.update(&encode(&version.about.description));
+                    }
+                    if let Some(lock) = &version.about.lock {
+                        hasher.update(&encode(lock));
                     }
                 }
                 hasher.finalize()
@@ -643,10 +647,11 @@ impl Wire for SupersededIds {
 impl Wire for (Dot, Version) {
     fn write(&self, writer: &mut Writer<'_>) {
         let (dot, version) = self;
-        let About { written_ms, description } = &version.about;
+        let About { written_ms, description, lock } = &version.about;
         // Omit trailing empty fields.
         let appended = match version {
-            _ if version.surplus.count() > 0 || !version.retried.is_empty() => 4,
+            _ if version.surplus.count() > 0 || lock.is_some() => 5,
+            _ if !version.retried.is_empty() => 4,
             _ if description.is_some() => 3,
             _ if written_ms.is_some() => 2,
             _ => u32::from(version.large.is_some()),
@@ -669,6 +674,9 @@ impl Wire for (Dot, Version) {
         if appended > 3 {
             version.retried.write(writer);
         }
+        if appended > 4 {
+            lock.write(writer);
+        }
         writer.encoded(version.surplus.encoded());
     }
 
@@ -681,8 +689,9 @@ impl Wire for (Dot, Version) {
         let expires_at_ms = reader.field(&mut fields)?;
         let large = reader.field_or(&mut fields, || None)?;
         let written_ms = reader.field_or(&mut fields, || None)?;
-        let about = About { written_ms, description: reader.field_or(&mut fields, || None)? };
+        let description = reader.field_or(&mut fields, || None)?;
         let retried = reader.field_or(&mut fields, || RetriedIds::NONE)?;
+        let about = About { written_ms, description, lock: reader.field_or(&mut fields, || None)? };
         let surplus = reader.close_keeping(fields)?;
         Ok((
             dot,

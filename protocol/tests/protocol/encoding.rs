@@ -44,7 +44,7 @@ fn every_kind_of_message_has_a_sample_and_a_tag_of_its_own() {
     assert_eq!(responses, tags(known::<Response>()));
     let errors =
         tags(samples::errors().iter().map(Tagged::tag).filter(|tag| *tag != 200).collect());
-    assert_eq!(errors, (1..=39).chain([45]).collect());
+    assert_eq!(errors, (1..=39).chain(45..=47).collect());
 }
 
 /// Finds a type's tags below 256 by trying to decode each.
@@ -148,26 +148,22 @@ fn a_newer_writers_field_is_kept_in_what_is_stored() {
 
 #[test]
 fn a_newer_writers_field_of_a_version_survives_mint_and_merge() {
-    // The last known field is written only for keys that have had a retry.
-    let set = samples::uploads();
-    let mut minted =
-        kvorum_protocol::Minted { dot: set.versions()[1].0, set, replaced: Vec::new() };
-    minted.note_retry();
-    let old = minted.set;
-    let (dot, version) = old.versions()[1].clone();
+    let with_version = |changed| {
+        let set = samples::uploads();
+        let mut versions = set.versions().to_vec();
+        versions[1] = changed;
+        let (clock, deletions) = (set.clock().clone(), set.deletions().to_vec());
+        VersionSet::from_parts(clock, versions, deletions, set.surplus().clone()).expect("valid")
+    };
+    // The last known field is written only for a version with a lock.
+    let (dot, mut version) = samples::uploads().versions()[1].clone();
+    version.about = samples::about();
+    let old = with_version((dot, version.clone()));
     let pair = with_surplus(&encode(&(dot, version)));
     let (dot, version) =
         decode::<(kvorum_protocol::Dot, kvorum_protocol::Version)>(pair).expect("decodes");
     assert_eq!((version.surplus.count(), &version.about), (1, &samples::about()));
-    let mut versions = old.versions().to_vec();
-    versions[1] = (dot, version);
-    let newer = VersionSet::from_parts(
-        old.clock().clone(),
-        versions,
-        old.deletions().to_vec(),
-        old.surplus().clone(),
-    )
-    .expect("valid");
+    let newer = with_version((dot, version));
     // Even if an older node wrongly strips the field, the copy that kept it wins the merge.
     for merged in [newer.merge(&old), old.merge(&newer), newer.merge(&newer)] {
         assert_eq!(merged, newer);

@@ -18,6 +18,7 @@ mod keys;
 mod merge_laws;
 mod mergeable;
 mod minting;
+mod object_lock;
 #[path = "../../../tests/fuzz/planted.rs"]
 mod planted;
 mod readable;

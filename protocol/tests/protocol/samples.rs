@@ -2,6 +2,7 @@
 
 pub(crate) mod change;
 pub(crate) mod consensus;
+pub(crate) mod protection;
 pub(crate) mod versions;
 mod watch;
 pub(crate) mod why;
@@ -73,7 +74,11 @@ pub(crate) fn about() -> About {
     let tags = tags.map(|(name, value)| (name.to_owned(), value.to_owned()));
     let description =
         Description { content_type: Some("text/plain".to_owned()), ..Description::of_tags(tags) };
-    About { written_ms: Some(WRITTEN_MS), description: Some(description.into()) }
+    About {
+        written_ms: Some(WRITTEN_MS),
+        description: Some(description.into()),
+        lock: Some(protection::LOCK.into()),
+    }
 }
 
 /// Two siblings, one of which replaced something, an expiry, and a delete that nothing replaced.
@@ -111,7 +116,7 @@ pub(crate) fn uploads() -> VersionSet {
     for (number, (actor, change)) in steps.into_iter().enumerate() {
         let operation = OperationId(number as u128 + 1);
         set = set
-            .mint_about(actor, Replaces::Latest, change, operation, about())
+            .mint_about(actor, Replaces::Latest, change, operation, about().without_lock())
             .expect("minted")
             .set;
     }
@@ -241,6 +246,9 @@ pub(crate) fn bucket_settings() -> Bucket {
         state: Some(versions::STATE),
         revision: Some(BUCKET_REVISION),
         inline_bytes: Some(256 << 10),
+        lock: Some(protection::BUCKET_LOCK),
+        has_policy: true,
+        quota: Some(protection::QUOTA),
         ..BucketSettings::default()
     };
     Bucket { name: bucket(), settings }
@@ -375,7 +383,7 @@ pub(crate) fn requests() -> Vec<Request> {
     requests.extend(of_uploads().into_iter().chain(change::requests()).chain(later));
     requests.extend([Request::LocalList { list: CatalogList::Buckets }, replacement()]);
     requests.push(Request::TokenExport(Nothing {}));
-    requests
+    [requests, protection::requests()].concat()
 }
 
 /// A restore that replaces what was read.
@@ -633,7 +641,13 @@ fn corrupt_keys() -> Vec<CorruptKey> {
 }
 
 fn catalog_status() -> CatalogStatus {
-    CatalogStatus { state: CatalogState::Active, revision: 17, conflicts: vec![NODE] }
+    CatalogStatus {
+        state: CatalogState::Active,
+        revision: 17,
+        conflicts: vec![NODE],
+        requires_encryption: true,
+        encryption: Some(kvorum_protocol::message::DiskEncryption::DmCrypt),
+    }
 }
 
 pub(crate) fn status() -> StatusDone {
@@ -884,6 +898,11 @@ pub(crate) fn errors() -> Vec<RequestError> {
         RequestError::TooManyVersions,
         RequestError::NeedsUpload,
         RequestError::BucketChanged,
+        RequestError::Locked,
+        RequestError::QuotaExceeded {
+            what: kvorum_protocol::message::QuotaKind::Bytes,
+            limit: 5_000_000_000,
+        },
         RequestError::Other(200),
     ]
 }
@@ -947,7 +966,7 @@ pub(crate) fn responses() -> Vec<Response> {
     responses.push(Response::Cluster(change::cluster_done()));
     responses.extend(versions::responses());
     responses.extend(watch::responses());
-    responses.push(exported_tokens());
+    responses.extend([exported_tokens(), protection::usage()]);
     responses
 }
 

@@ -95,6 +95,12 @@ const REQUESTS: &[&str] = &[
     "local-list-request",
     "update-replace-request",
     "token-export-request",
+    "edit-version-retain-request",
+    "edit-version-hold-request",
+    "edit-version-bypass-request",
+    "quota-set-request",
+    "usage-request",
+    "change-require-encryption-request",
 ];
 
 /// The files of `samples::responses`, in order: an error of each code first.
@@ -139,6 +145,8 @@ const RESPONSES: &[&str] = &[
     "error-too-many-versions",
     "error-needs-upload",
     "error-bucket-changed",
+    "error-locked",
+    "error-quota-exceeded",
     "error-of-a-later-version",
     "done-response",
     "put-response",
@@ -181,6 +189,7 @@ const RESPONSES: &[&str] = &[
     "batch-state-response",
     "recent-response",
     "exported-tokens-response",
+    "usage-response",
 ];
 
 /// The files of `samples::greetings`, in order.
@@ -188,52 +197,54 @@ const GREETINGS: &[&str] = &["hello", "welcome", "refused", "hello-with-token"];
 
 /// Messages that gained fields after a release, with the number of their newest file.
 const APPENDED: &[(&str, u32)] = &[
-    ("status-response", 7),
+    ("status-response", 8),
     ("why-response", 6),
-    ("get-response", 3),
-    ("batch-get-response", 3),
-    ("in-session-response", 3),
-    ("stored-response", 3),
+    ("get-response", 4),
+    ("batch-get-response", 4),
+    ("in-session-response", 4),
+    ("stored-response", 4),
     ("repair-response", 2),
     ("tasks-response", 2),
-    ("put-request", 2),
+    ("put-request", 3),
     ("get-request", 2),
     ("get-stored-request", 2),
     ("get-state-request", 2),
     ("get-range-request", 2),
     ("in-session-request", 2),
-    ("batch-put-request", 2),
+    ("batch-put-request", 3),
     ("batch-get-request", 2),
-    ("update-request", 3),
-    ("update-map-request", 3),
-    ("update-join-request", 3),
-    ("update-restore-request", 3),
+    ("update-request", 4),
+    ("update-map-request", 4),
+    ("update-join-request", 4),
+    ("update-restore-request", 4),
     ("merged-response", 2),
     ("batch-merged-response", 2),
-    ("finish-upload-request", 2),
-    ("get-large-response", 2),
+    ("finish-upload-request", 3),
+    ("get-large-response", 3),
     ("list-request", 2),
     ("conflicts-request", 2),
     ("uploads-request", 2),
     ("list-response", 2),
     ("conflicts-response", 2),
-    ("bucket-create-request", 4),
-    ("bucket-set-request", 4),
-    ("bucket-create-consensus-request", 4),
-    ("buckets-response", 4),
+    ("bucket-create-request", 5),
+    ("bucket-set-request", 5),
+    ("bucket-create-consensus-request", 5),
+    ("buckets-response", 5),
     ("token-create-request", 2),
     ("tokens-response", 2),
     ("cluster-response", 2),
     ("begin-upload-request", 2),
     ("topology-response", 2),
-    ("versions-response", 2),
-    ("version-page-response", 2),
+    ("versions-response", 3),
+    ("version-page-response", 3),
     ("digests-response", 2),
-    ("state-response", 3),
+    ("state-response", 4),
     ("batch-state-response", 3),
     ("put-response", 2),
     ("batch-put-response", 2),
     ("welcome", 2),
+    ("update-replace-request", 2),
+    ("put-version-request", 2),
 ];
 
 /// The number of a message's newest vector file.
@@ -273,12 +284,21 @@ struct RoutedKey {
     fallbacks: Vec<String>,
 }
 
+fn unprotected_settings() -> BucketSettings {
+    BucketSettings {
+        lock: None,
+        has_policy: false,
+        quota: None,
+        ..samples::bucket_settings().settings
+    }
+}
+
 /// An encoded sample of each stored format, with the name of its vector.
 fn stored_formats() -> Vec<(&'static str, Vec<u8>)> {
     let (mut record, mut doubted) = (Vec::new(), Vec::new());
     samples::record().encode(&mut record);
     Record { in_doubt: true, ..samples::record() }.encode(&mut doubted);
-    let agreed = BucketSettings { inline_bytes: None, ..samples::bucket_settings().settings };
+    let agreed = BucketSettings { inline_bytes: None, ..unprotected_settings() };
     let gossiped = BucketSettings { revision: None, ..agreed.clone() };
     let mut fenced = samples::versions::version_set();
     fenced.set_bucket_revision(300);
@@ -305,7 +325,9 @@ fn stored_formats() -> Vec<(&'static str, Vec<u8>)> {
         ),
         ("bucket-settings-2", gossiped.to_bytes().to_vec()),
         ("bucket-settings-3", agreed.to_bytes().to_vec()),
-        ("bucket-settings-4", samples::bucket_settings().settings.to_bytes().to_vec()),
+        ("bucket-settings-4", unprotected_settings().to_bytes().to_vec()),
+        ("bucket-settings-5", samples::bucket_settings().settings.to_bytes().to_vec()),
+        ("version-set-with-lock-1", encode(&samples::protection::version_set()).to_vec()),
         ("token-scope-1", encode(&samples::versions::scope()).to_vec()),
         ("token-terms-2", encode(&samples::token_terms()).to_vec()),
         ("stamped-value-1", samples::stamped().encode().to_vec()),
@@ -495,6 +517,9 @@ fn an_older_node_reports_no_floor() {
 #[test]
 fn older_releases_report_fewer_bucket_settings() {
     let mut bucket = samples::bucket_settings();
+    bucket.settings = unprotected_settings();
+    let listed = Response::Buckets(Buckets { buckets: vec![bucket.clone()] });
+    assert_eq!(decode_older::<Response>("buckets-response-4"), listed);
     bucket.settings.inline_bytes = None;
     let listed = Response::Buckets(Buckets { buckets: vec![bucket.clone()] });
     assert_eq!(decode_older::<Response>("buckets-response-3"), listed);
@@ -550,7 +575,10 @@ fn messages_of_older_releases_decode_with_defaults() {
         done.large = None;
     }
     assert_eq!(decode_older::<Response>("repair-response-1"), repaired);
-    // The older formats have no metadata.
+}
+
+#[test]
+fn older_messages_have_no_metadata() {
     for name in [
         "get",
         "batch-get",
@@ -567,7 +595,9 @@ fn messages_of_older_releases_decode_with_defaults() {
         let place = RESPONSES.iter().position(|response| **response == name);
         let mut sample = samples::responses()[place.expect("a response")].clone();
         downgrade_response(&mut sample);
-        for number in 1..newest(&name) {
+        // The file before the newest has metadata, but no locks.
+        let has_locks = message_text(&name).contains("\"lock\"");
+        for number in 1..newest(&name) - u32::from(has_locks) {
             assert_eq!(decode_older::<Response>(&format!("{name}-{number}")), sample, "{name}");
         }
     }
@@ -577,6 +607,10 @@ fn messages_of_older_releases_decode_with_defaults() {
             assert_eq!(&decode_older::<Request>(&format!("{name}-1")), sample, "{name}");
         }
     }
+}
+
+fn message_text(name: &str) -> String {
+    text(&format!("{name}-{}", newest(name)), "json")
 }
 
 /// Removes metadata, common prefixes and the uncovered partitions of digests.
@@ -604,6 +638,10 @@ fn downgrade_response(response: &mut Response) {
 /// Removes metadata and the newer options.
 fn downgrade_request(request: &mut Request) {
     match request {
+        // This request has always had metadata.
+        Request::Put(put) if matches!(put.replaces, kvorum_protocol::Replaces::Version { .. }) => {
+            put.about.lock = None
+        }
         Request::Put(put) => put.about = About::default(),
         Request::BatchPut(batch) => batch.about = Vec::new(),
         Request::FinishUpload(finish) => finish.about = About::default(),
@@ -613,7 +651,9 @@ fn downgrade_request(request: &mut Request) {
         Request::GetRange(get) => get.unverified = false,
         Request::BucketCreate(set) | Request::BucketSet(set) => {
             (set.bucket.settings.state, set.bucket.settings.revision) = (None, None);
-            set.bucket.settings.inline_bytes = None;
+            let settings = &mut set.bucket.settings;
+            (settings.inline_bytes, settings.lock) = (None, None);
+            (settings.has_policy, settings.quota) = (false, None);
         }
         Request::TokenCreate(create) => create.scope = Default::default(),
         Request::InSession { request, .. } => downgrade_request(request),

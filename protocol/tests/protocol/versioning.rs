@@ -110,7 +110,7 @@ fn the_tag_of_an_incomplete_history_names_the_last_copied_version_and_outlives_a
     let mut set = leading(Floor::default());
     let about = About::default().tagged_incomplete(None).unwrap();
     decide(&mut set, ConditionalWrite { versioning, about, ..write(1, sized(1, Some(5)), None) });
-    let about = About { written_ms: Some(42), description: None };
+    let about = About { written_ms: Some(42), ..About::default() };
     let old = write(2, value("old"), None);
     decide(&mut set, ConditionalWrite { versioning, about, beneath: Some(1), ..old });
     assert_eq!(newest_tag(&set).as_deref(), Some("42"));

@@ -55,7 +55,9 @@ impl CatalogRun<'_> {
         request: &StoreRequest,
     ) -> Result<(), Violation> {
         let StoreRequest::Write { key, write, hint: None, .. } = request else { return Ok(()) };
-        let Some((_, id)) = ArchiveId::split(&key.key).filter(|_| key.bucket.is_archive()) else {
+        let Some((_, id)) = ArchiveId::split(&key.key)
+            .filter(|_| key.bucket.is_archive() && !self.histories.keys.is_empty())
+        else {
             return Ok(());
         };
         self.archive.copies.entry(id).or_insert((key.clone(), BTreeSet::new())).1.insert(node);

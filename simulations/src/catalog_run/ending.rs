@@ -244,6 +244,7 @@ impl CatalogRun<'_> {
         })?;
         self.check_dropped(&nodes, &newest)?;
         self.ending.rested_ns.get_or_insert(self.schedule.now_ns());
+        self.check_usage_at_rest(&nodes)?;
         self.check_archive_at_rest(&nodes)
     }
 

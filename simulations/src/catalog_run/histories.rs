@@ -100,7 +100,7 @@ fn manifest_of(write: WriteId) -> Manifest {
 }
 
 impl CatalogRun<'_> {
-    fn new_options(&mut self) -> (WriteId, RequestOptions) {
+    pub(super) fn new_options(&mut self) -> (WriteId, RequestOptions) {
         self.histories.last_id += 1;
         let id = self.histories.last_id;
         let operation = OperationId(u128::from(id) << 64).at(self.true_time_us());

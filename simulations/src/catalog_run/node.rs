@@ -160,6 +160,7 @@ fn engine_options(whole: &Plan, plan: &CatalogPlan) -> EngineOptions {
         gc_rest_ms: every_ms,
         missed_keys_bytes: if every_ms > 0 { 1 << 20 } else { 0 },
         ask_clock_every_ms: plan.ask_clock_every_ms.into(),
+        usage_every_ms: if plan.has_usage() { 200 } else { 0 },
         planted: whole.planted.as_deref().and_then(Planted::named),
         ..EngineOptions::default()
     }

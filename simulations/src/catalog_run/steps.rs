@@ -63,6 +63,8 @@ impl CatalogRun<'_> {
                 self.ask_for_key(node, key, put);
             }
             CatalogStep::History { key, action } => self.use_history(node, key, action),
+            CatalogStep::Lock { key, action } => self.use_locks(node, key, action),
+            CatalogStep::Usage { action } => self.use_usage(node, action),
             CatalogStep::PutToAllOwners => self.ask_default_bucket(node, true),
             CatalogStep::GetFromOneOwner => self.ask_default_bucket(node, false),
             CatalogStep::GetVersions { key } => self.ask_for_key(node, key, KeyAction::GetVersions),

@@ -38,7 +38,7 @@ pub fn check(value: &[u8]) -> Result<WriteId, Violation> {
 pub fn about_of(write: WriteId) -> About {
     let tag = ("write".to_owned(), write.to_string());
     let description = write.is_multiple_of(2).then(|| Description::of_tags([tag]).into());
-    About { written_ms: None, description }
+    About { description, ..About::default() }
 }
 
 /// Checks the metadata that a read returns with a value.

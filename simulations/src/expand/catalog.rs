@@ -2,6 +2,7 @@
 
 mod episodes;
 mod histories;
+mod protection;
 
 use crate::plan::{
     CatalogEvent, CatalogKey, CatalogMoment, CatalogPlan, CatalogStep, CatalogTrigger, NetworkPlan,
@@ -11,15 +12,18 @@ use crate::streams::{Purpose, Stream};
 /// When the buckets have been created, and the workload begins.
 const BEGIN_US: u32 = 300_000;
 
-/// One seed in four has a catalog run that changes buckets, and one in sixteen has one with long histories.
+/// One seed in four has a catalog run that changes buckets. One in sixteen has one with long histories, and another one with
+/// Object Lock or usage.
 pub(super) fn plan(seed: u64) -> Option<CatalogPlan> {
     let has_histories = seed % 16 == 10;
-    if seed % 4 != 1 && !has_histories {
+    let has_protection = seed % 16 == 2;
+    if seed % 4 != 1 && !has_histories && !has_protection {
         return None;
     }
     let mut draft = Draft::new(Stream::new(seed, Purpose::CatalogPlan, 0));
     match seed % 8 {
         _ if has_histories => draft.draw_histories(),
+        _ if has_protection => draft.draw_protection(),
         1 => draft.draw_everything(),
         _ => draft.draw_episode(seed / 8),
     }

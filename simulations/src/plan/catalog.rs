@@ -5,7 +5,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::{NetworkPlan, is_zero};
+use super::{LockAction, NetworkPlan, UsageAction, is_zero};
 use crate::limits;
 
 /// With a larger error, a value's expiry would no longer show which settings its write has used.
@@ -59,6 +59,11 @@ impl CatalogPlan {
                 CatalogStep::SetVersioning { .. } | CatalogStep::GossipBucket { versioning: true }
             )
         })
+    }
+
+    /// Whether the nodes collect usage periodically.
+    pub(crate) fn has_usage(&self) -> bool {
+        self.events.iter().any(|event| matches!(event.step, CatalogStep::Usage { .. }))
     }
 
     /// Whether a node may know only slow clocks, or mostly slow ones. A single slow clock is corrected by any peer that is polled.
@@ -170,6 +175,18 @@ pub enum CatalogStep {
         key: u8,
         /// The request.
         action: HistoryAction,
+    },
+    /// Uses the bucket with Object Lock.
+    Lock {
+        /// The key's number.
+        key: u8,
+        /// The request.
+        action: LockAction,
+    },
+    /// Uses the buckets whose usage is checked.
+    Usage {
+        /// The request.
+        action: UsageAction,
     },
     /// Writes the key of the bucket `default` with W = N, if the node serves clients.
     PutToAllOwners,

@@ -248,15 +248,31 @@ const SEEDS: &[(&str, u64)] = &[
     ("448-removed-file-unnoticed", 409),
     ("449-outdated-listing-restored", 409),
     ("450-head-ignores-digests", 1893),
+    ("541-removes-retained", 50),
+    ("542-replaces-retained-null", 194),
+    ("543-moves-retained", 82),
+    ("544-retags-retained", 66),
+    ("545-shortens-retention", 50),
+    ("546-retention-by-own-clock", 194),
+    ("547-retention-by-known-clocks", 370),
+    ("548-retention-starts-at-write-time", 82),
+    ("549-locked-version-expires", 50),
+    ("553-usage-from-rebuilding-owner", 610),
+    ("554-usage-from-new-owners", 1298),
+    ("556-quota-refuses-deletes", 578),
 ];
 
 /// Bugs that random seeds hardly ever expose. Saved plans cover 91, 154 and 171. Bug 112 needs a single-member cluster and a
-/// precisely timed wipe, and is scripted in `changes.rs`.
+/// precisely timed wipe, and is scripted in `changes.rs`. Bugs 550 to 552 need a client that forges fragments, as in
+/// `node/tests/engine/bulk/forgery.rs`.
 const BY_HAND: &[&str] = &[
     "91-old-row-drops",
     "112-refill-own-row",
     "154-asks-keeper-alone",
     "171-handoff-joins-copies",
+    "550-seals-finished-value",
+    "551-repair-keeps-client-pieces",
+    "552-discards-during-finish",
 ];
 
 /// The maximum number of events in a plan that counts as readable.
@@ -331,7 +347,7 @@ fn next_find(bug: &str, start_seed: u64, seeds: u64) -> Option<(u64, bool)> {
 fn each_planted_bug_is_found_and_shrunk() {
     let bugs = planted_bugs();
     // Raise this count when you plant a bug, so that none can vanish unnoticed.
-    assert!(bugs.len() >= 270, "planted bugs are missing: {bugs:?}");
+    assert!(bugs.len() >= 288, "planted bugs are missing: {bugs:?}");
     for name in SEEDS.iter().map(|(name, _)| name).chain(BY_HAND) {
         assert!(bugs.contains(name), "{name} is not a planted bug");
     }

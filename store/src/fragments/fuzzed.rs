@@ -61,6 +61,7 @@ fn fuzz_fragment_blocks() {
     let (name, bytes, sealed) = (head().name(), Bytes::from(vec![5; 30]), SimFiles::new());
     let (head, piece_hash) = (Arc::new(head()), ContentHash([6; 16]));
     let write = FragmentJob::Write {
+        starts_over: false,
         head,
         piece: 0,
         piece_length: LENGTH,

@@ -53,9 +53,9 @@ impl<F: Files> FragmentWorker<F> {
     /// Runs one job.
     pub fn run(&mut self, job: FragmentJob) -> FragmentDone {
         let done = match job {
-            FragmentJob::Write { head, piece, piece_length, piece_hash, bytes } => {
+            FragmentJob::Write { head, piece, piece_length, piece_hash, bytes, starts_over } => {
                 let piece = Piece { number: piece, length: piece_length, hash: piece_hash };
-                self.write(&head, piece, &bytes).map(|()| FragmentDone::Written)
+                self.write(&head, (piece, &bytes), starts_over).map(|()| FragmentDone::Written)
             }
             FragmentJob::Seal { name, length } => {
                 self.seal(&name, length).map(FragmentDone::Sealed)
@@ -128,11 +128,14 @@ impl<F: Files> FragmentWorker<F> {
     fn write(
         &mut self,
         head: &Arc<FragmentHead>,
-        piece: Piece,
-        bytes: &Bytes,
+        (piece, bytes): (Piece, &Bytes),
+        starts_over: bool,
     ) -> Result<(), FragmentError> {
         if !is_storable(head) || !piece.fits(&head.coding, bytes) {
             return Err(FragmentError::Mismatch);
+        }
+        if starts_over && !matches!(self.unsealed(&head.name()), Ok(None)) {
+            self.lose(&head.name());
         }
         self.remove_spoilt()?;
         let written = self.write_piece(head, piece, bytes);

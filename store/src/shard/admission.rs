@@ -45,6 +45,7 @@ impl Shard {
                     || is_full
             }
             StoreRequest::Scrub { .. }
+            | StoreRequest::Usage { .. }
             | StoreRequest::EndRebuilding { .. }
             | StoreRequest::Read { .. }
             | StoreRequest::ReadHead { .. }

@@ -175,6 +175,7 @@ impl Shard {
         self.commits.pending.push_back(Pending { slot, entry });
         self.unindexed.note(&mut self.table, slot);
         self.table.entry_mut(slot).change();
+        self.count_usage(slot);
         slot
     }
 

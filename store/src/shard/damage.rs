@@ -318,6 +318,7 @@ impl Shard {
         // Everything is synced and indexed, so the table can begin empty.
         self.table.clear();
         self.forget_trees();
+        self.usage = recounted.usage;
         self.tombstones = Tombstones::default();
         self.unindexed.clear();
         (self.sum, self.index_bytes) = (recounted.sum, recounted.memory_bytes);

@@ -198,7 +198,7 @@ enum Unserved {
 /// An entry whose bytes are damaged.
 fn damaged(key: &RecordKey, entry: &IndexEntry) -> Entry {
     let placed = Placed { sequence: entry.sequence, location: entry.location };
-    Entry::loaded(key.clone(), Body::Damaged, placed, entry.digest)
+    Entry::loaded(key.clone(), Body::Damaged, placed, Some(entry))
 }
 
 impl Shard {
@@ -397,7 +397,7 @@ impl Shard {
             self.hint_is_readable(record);
         }
         let placed = Placed { sequence: entry.sequence, location: entry.location };
-        self.table.insert(Entry::loaded(key.clone(), body, placed, entry.digest));
+        self.table.insert(Entry::loaded(key.clone(), body, placed, Some(&entry)));
         Ok(())
     }
 

@@ -482,8 +482,8 @@ impl Shard {
             self.note_read(record);
         }
         let placed = Placed { sequence: candidate.sequence, location: candidate.placed };
-        let digest = candidate.index.map_or(0, |index| index.digest);
-        let slot = self.table.insert(Entry::loaded(key.clone(), body, placed, digest));
+        let slot =
+            self.table.insert(Entry::loaded(key.clone(), body, placed, candidate.index.as_ref()));
         let operations = self.loads.take(key, None);
         self.perform_all(key, operations);
         slot

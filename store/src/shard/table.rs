@@ -13,6 +13,8 @@ use std::sync::Arc;
 use hashbrown::HashTable;
 use kvorum_protocol::{Record, RecordKey, SetDigest, Space};
 
+use super::usage::Contribution;
+use crate::index::IndexEntry;
 use crate::limits;
 use crate::log::{Location, SegmentId, record_bytes};
 use crate::random::{Stream, mix};
@@ -81,6 +83,8 @@ pub(crate) struct Entry {
     pub(crate) fed_by: u64,
     /// The digest of live versions that the key currently contributes to its Merkle tree; 0 for none.
     pub(crate) tree_digest: u128,
+    /// What the key currently adds to the usage of its bucket.
+    pub(crate) counted: Contribution,
     /// The dirty flag: the Merkle tree has an older digest.
     pub(crate) has_changed: bool,
     /// Only a copy or a handover has used it, so it is not cached once it is indexed.
@@ -94,17 +98,23 @@ pub(crate) struct Entry {
 }
 
 impl Entry {
-    /// An entry loaded through the index. `digest` is the indexed digest of its live versions.
-    pub(crate) fn loaded(key: RecordKey, body: Body, placed: Placed, digest: u128) -> Entry {
+    /// An entry loaded through the index, whose own entry is `indexed`.
+    pub(crate) fn loaded(
+        key: RecordKey,
+        body: Body,
+        placed: Placed,
+        indexed: Option<&IndexEntry>,
+    ) -> Entry {
         let sequence = placed.sequence;
         let synced = Synced { placed, body: body.clone() };
         let entry = Entry::new(key, body, sequence, Some(synced), Some(placed));
-        Entry { tree_digest: digest, ..entry }
+        let Some(indexed) = indexed else { return entry };
+        Entry { tree_digest: indexed.digest, counted: Contribution::of_index(indexed), ..entry }
     }
 
     /// An entry that was read from the log. The index may not know the key.
     pub(crate) fn replayed(key: RecordKey, body: Body, placed: Placed) -> Entry {
-        Entry { indexed: None, ..Entry::loaded(key, body, placed, 0) }
+        Entry { indexed: None, ..Entry::loaded(key, body, placed, None) }
     }
 
     /// An entry of a key that the log does not hold yet.
@@ -130,6 +140,7 @@ impl Entry {
             noted: None,
             fed_by: 0,
             tree_digest: 0,
+            counted: Contribution::default(),
             has_changed: false,
             is_transient: false,
             trusted_digest: None,
@@ -477,7 +488,12 @@ mod tests {
     fn entry(number: u32) -> Entry {
         let record = Record::new(key(number), EncodedSet::new(&VersionSet::empty()));
         let location = Location { segment: SegmentId(1), offset: number, length: 1 };
-        Entry::loaded(key(number), Body::Record(record.into()), Placed { sequence: 5, location }, 0)
+        Entry::loaded(
+            key(number),
+            Body::Record(record.into()),
+            Placed { sequence: 5, location },
+            None,
+        )
     }
 
     #[test]

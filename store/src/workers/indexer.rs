@@ -25,6 +25,7 @@ use crate::log::scan::{Piece, ScannedEntry, read_bytes, walk};
 use crate::log::{Handles, Logged, SEGMENT_HEADER_BYTES, SegmentId, SegmentKind};
 use crate::manifest::{Manifest, Partition, SavedTrees, Sealed};
 use crate::shard::table::Placed;
+use crate::shard::usage::Counters;
 use crate::{index, limits};
 
 /// The one writer of the index and of the manifest.
@@ -214,7 +215,8 @@ impl<F: Files, I: Index> Indexer<F, I> {
         self.sentinel.sum = sum;
         self.index.apply(&IndexBatch { changes: Vec::new(), sentinel: self.sentinel })?;
         let hinted = hinted_keys(&*self.index)?;
-        Ok(Recounted { sum, memory_bytes: self.index.memory_bytes(), live, hinted, corrupt })
+        let usage = Counters::of_index(&*self.index)?;
+        Ok(Recounted { sum, memory_bytes: self.index.memory_bytes(), live, hinted, corrupt, usage })
     }
 }
 

@@ -138,9 +138,14 @@ fn a_write_that_contradicts_the_coding_or_an_earlier_piece_is_refused_without_ef
     let other = Part::new(3, SMALL, 3_000);
     // The pieces of another part under this one's name.
     let imitation = |piece| match other.write(piece) {
-        FragmentJob::Write { piece, piece_length, piece_hash, bytes, .. } => {
-            FragmentJob::Write { head: part.head.clone(), piece, piece_length, piece_hash, bytes }
-        }
+        FragmentJob::Write { piece, piece_length, piece_hash, bytes, .. } => FragmentJob::Write {
+            starts_over: false,
+            head: part.head.clone(),
+            piece,
+            piece_length,
+            piece_hash,
+            bytes,
+        },
         job => panic!("{job:?}"),
     };
     let seal = |length| FragmentJob::Seal { name: part.name(), length };
@@ -156,6 +161,7 @@ fn a_write_that_contradicts_the_coding_or_an_earlier_piece_is_refused_without_ef
     holder.check(&part).unwrap();
 
     let hostile = |data, piece_bytes, index, piece_length| FragmentJob::Write {
+        starts_over: false,
         head: Arc::new(FragmentHead {
             coding: Coding { data, parity: 1, piece_bytes },
             index,

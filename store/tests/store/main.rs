@@ -26,3 +26,4 @@ mod support;
 mod tombstones;
 mod trees;
 mod uploads;
+mod usage;

@@ -46,6 +46,8 @@ pub(crate) struct Outcome {
     pub(crate) held: Option<Result<kvorum_store::ContentsPage, ReadError>>,
     pub(crate) records: Option<Result<RecordsPage, ReadError>>,
     pub(crate) log: Option<kvorum_store::LogPage>,
+    /// Of the one bucket.
+    pub(crate) usage: Option<kvorum_protocol::message::Usage>,
     /// Whether the rebuild has ended.
     pub(crate) rebuilt: Option<bool>,
     pub(crate) all_hints: Option<AllHints>,
@@ -114,6 +116,8 @@ pub(crate) fn versioned(change: Change) -> ConditionalWrite {
         about: Default::default(),
         versioning: Versioning::Enabled,
         upload_ttl_ms: None,
+        passed_ms: 0,
+        marks_absent: true,
         is_retry: false,
         may_be_applied: false,
     }
@@ -193,69 +197,72 @@ impl Store {
                 self.poisoned.is_none() && !self.closed,
                 "an event after the last one: {event:?}"
             );
-            match event {
-                StoreEvent::Voted { token, set, .. } => self.of(token).applied = Some(set),
-                StoreEvent::Applied { token, set, minted, changed } => {
-                    let outcome = self.of(token);
-                    assert!(!outcome.durable, "Applied comes before Durable");
-                    (outcome.applied, outcome.minted, outcome.changed) =
-                        (Some(set), minted, changed);
-                }
-                StoreEvent::Durable { token } => self.of(token).durable = true,
-                StoreEvent::Read { token, result, rebuilding, .. } => {
-                    let outcome = self.of(token);
-                    (outcome.read, outcome.rebuilding) = (Some(result), rebuilding);
-                }
-                StoreEvent::Head { token, head, .. } => self.of(token).head = Some(*head),
-                StoreEvent::Digest { token, result, rebuilding, .. } => {
-                    let outcome = self.of(token);
-                    (outcome.digest, outcome.rebuilding) = (Some(result), rebuilding);
-                }
-                StoreEvent::Inspected { token, inspection, .. } => {
-                    self.of(token).inspection = Some(*inspection);
-                }
-                StoreEvent::Scanned { token, result, .. } => self.of(token).scanned = Some(result),
-                StoreEvent::Roots { token, roots } => {
-                    self.of(token).roots = Some(roots);
-                }
-                StoreEvent::Leaves { token, leaves } => {
-                    self.of(token).leaves = Some(leaves);
-                }
-                StoreEvent::Contents { token, result } => self.of(token).held = Some(result),
-                StoreEvent::Records { token, result } => self.of(token).records = Some(result),
-                StoreEvent::Log { token, page } => self.of(token).log = Some(page),
-                StoreEvent::Rebuilt { token, is_over } => {
-                    self.of(token).rebuilt = Some(is_over);
-                }
-                StoreEvent::AllHints { token, hints, more, awaited, .. } => {
-                    self.of(token).all_hints = Some((hints, more, awaited));
-                }
-                StoreEvent::Rebuilding { run } => self.rebuilding = Some(run),
-                StoreEvent::Scrubbing { token, progress } => {
-                    self.of(token).scrubbing = Some(progress);
-                }
-                StoreEvent::Refused { token, reason } => {
-                    self.of(token).refused = Some(reason);
-                }
-                StoreEvent::Hints { token, keys, unread, .. } => {
-                    self.of(token).hints = Some((keys, unread));
-                }
-                StoreEvent::Tombstones { token, result } => {
-                    self.of(token).tombstones = Some(result)
-                }
-                StoreEvent::Recent { .. } => unreachable!("no test here polls"),
-                StoreEvent::HintTargets { token, holds, targets } => {
-                    self.of(token).hint_targets = Some((holds, targets));
-                }
-                StoreEvent::Collecting { token, .. } => self.of(token).collecting = true,
-                StoreEvent::HintDropped { key } => self.dropped.push(key),
-                StoreEvent::HintReadable { targets } => self.readable.extend(targets),
-                StoreEvent::LargeValueReplaced { .. }
-                | StoreEvent::ArchivedVersionRemoved { .. } => {}
-                StoreEvent::Poisoned { reason } => self.poisoned = Some(reason),
-                StoreEvent::Damage(notice) => self.damage.push(notice),
-                StoreEvent::Closed => self.closed = true,
+            self.note(event);
+        }
+    }
+
+    fn note(&mut self, event: StoreEvent) {
+        match event {
+            StoreEvent::Voted { token, set, .. } => self.of(token).applied = Some(set),
+            StoreEvent::Applied { token, set, minted, changed } => {
+                let outcome = self.of(token);
+                assert!(!outcome.durable, "Applied comes before Durable");
+                (outcome.applied, outcome.minted, outcome.changed) = (Some(set), minted, changed);
             }
+            StoreEvent::Durable { token } => self.of(token).durable = true,
+            StoreEvent::Read { token, result, rebuilding, .. } => {
+                let outcome = self.of(token);
+                (outcome.read, outcome.rebuilding) = (Some(result), rebuilding);
+            }
+            StoreEvent::Head { token, head, .. } => self.of(token).head = Some(*head),
+            StoreEvent::Digest { token, result, rebuilding, .. } => {
+                let outcome = self.of(token);
+                (outcome.digest, outcome.rebuilding) = (Some(result), rebuilding);
+            }
+            StoreEvent::Inspected { token, inspection, .. } => {
+                self.of(token).inspection = Some(*inspection);
+            }
+            StoreEvent::Scanned { token, result, .. } => self.of(token).scanned = Some(result),
+            StoreEvent::Roots { token, roots } => {
+                self.of(token).roots = Some(roots);
+            }
+            StoreEvent::Leaves { token, leaves } => {
+                self.of(token).leaves = Some(leaves);
+            }
+            StoreEvent::Contents { token, result } => self.of(token).held = Some(result),
+            StoreEvent::Records { token, result } => self.of(token).records = Some(result),
+            StoreEvent::Usage { token, buckets, .. } => {
+                self.of(token).usage = Some(buckets.first().map(|it| it.1).unwrap_or_default())
+            }
+            StoreEvent::Log { token, page } => self.of(token).log = Some(page),
+            StoreEvent::Rebuilt { token, is_over } => {
+                self.of(token).rebuilt = Some(is_over);
+            }
+            StoreEvent::AllHints { token, hints, more, awaited, .. } => {
+                self.of(token).all_hints = Some((hints, more, awaited));
+            }
+            StoreEvent::Rebuilding { run } => self.rebuilding = Some(run),
+            StoreEvent::Scrubbing { token, progress } => {
+                self.of(token).scrubbing = Some(progress);
+            }
+            StoreEvent::Refused { token, reason } => {
+                self.of(token).refused = Some(reason);
+            }
+            StoreEvent::Hints { token, keys, unread, .. } => {
+                self.of(token).hints = Some((keys, unread));
+            }
+            StoreEvent::Tombstones { token, result } => self.of(token).tombstones = Some(result),
+            StoreEvent::Recent { .. } => unreachable!("no test here polls"),
+            StoreEvent::HintTargets { token, holds, targets } => {
+                self.of(token).hint_targets = Some((holds, targets));
+            }
+            StoreEvent::Collecting { token, .. } => self.of(token).collecting = true,
+            StoreEvent::HintDropped { key } => self.dropped.push(key),
+            StoreEvent::HintReadable { targets } => self.readable.extend(targets),
+            StoreEvent::LargeValueReplaced { .. } | StoreEvent::ArchivedVersionRemoved { .. } => {}
+            StoreEvent::Poisoned { reason } => self.poisoned = Some(reason),
+            StoreEvent::Damage(notice) => self.damage.push(notice),
+            StoreEvent::Closed => self.closed = true,
         }
     }
 

@@ -12,6 +12,7 @@ use kvorum_node::invitation::Invitation;
 use kvorum_node::provision::{self, ProvisionError};
 use serde_json::json;
 
+use crate::admin::encryption::EncryptionArgument;
 use crate::admin::init::{NodeSpec, PORTS};
 use crate::admin::machine;
 use crate::admin::node::{LogFormat, StartArguments, run_node};
@@ -51,6 +52,8 @@ pub(crate) struct JoinArguments {
     /// The address at which others reach this node; it uses PORT for peers (UDP), PORT+1 for clients and PORT+2 for admin
     #[arg(long, value_name = "HOST:PORT", value_parser = place)]
     at: NodeSpec,
+    #[command(flatten)]
+    disks: EncryptionArgument,
     /// Only create the directory; the node joins at its first kv node start
     #[arg(long)]
     no_start: bool,
@@ -93,7 +96,8 @@ pub(crate) fn join(options: &JoinArguments, output: Output) -> Outcome<ExitCode>
     }
     let mut nodes = Vec::new();
     for (invitation, index) in invitations.iter().zip(0..) {
-        let config = settings(invitation, &machine::address(&options.at, index)?)?;
+        let mut config = settings(invitation, &machine::address(&options.at, index)?)?;
+        config.store.encryption = options.disks.encryption;
         let directory =
             machine.map_or(options.dir.clone(), |_| options.dir.join(&config.node.name));
         check_neighbours(&options.dir, &config, &invitations)?;

@@ -2,11 +2,9 @@
 
 use std::str::FromStr;
 
-use time::OffsetDateTime;
-use time::format_description::well_known::Rfc3339;
-
 use crate::copy::backup::chain::Manifest;
 use crate::copy::backup::repository::Repository;
+use crate::terminal::args::end_of_time;
 use crate::terminal::exit_code::ExitCode;
 use crate::terminal::failure::{Failure, Outcome};
 use crate::terminal::output::units;
@@ -31,15 +29,7 @@ impl FromStr for Choice {
             return Ok(Choice::Number(number));
         }
         let wrong = "write a backup's number, latest, or a time in UTC like 2030-01-31 or '2030-01-31 14:00'";
-        let text = text.replacen(' ', "T", 1);
-        // The parser takes any character after the day for a `T`, even the sign of an offset.
-        if text.as_bytes().get(10).is_some_and(|it| !it.eq_ignore_ascii_case(&b'T')) {
-            return Err(wrong);
-        }
-        let completed = ["", "Z", ":59Z", "T23:59:59Z"].map(|end| format!("{text}{end}"));
-        let time = completed.iter().find_map(|it| OffsetDateTime::parse(it, &Rfc3339).ok());
-        let seconds = u64::try_from(time.ok_or(wrong)?.unix_timestamp()).map_err(|_| wrong)?;
-        Ok(Choice::By(seconds * 1_000 + 999))
+        end_of_time(text).map(Choice::By).ok_or(wrong)
     }
 }
 

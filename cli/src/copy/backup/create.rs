@@ -13,7 +13,9 @@ use clap::Args;
 use kvorum_client::{Client, pinned_names};
 use kvorum_protocol::codec::{Wire, Writer, encode};
 use kvorum_protocol::message::{Bucket, KeyVersions};
-use kvorum_protocol::{BucketName, ContentHash, ErrorClass, Versioning};
+use kvorum_protocol::{
+    BucketLock, BucketName, BucketSettings, ContentHash, ErrorClass, Versioning,
+};
 
 use crate::connect::find_and_connect;
 use crate::copy::backup::chain::{
@@ -754,6 +756,14 @@ impl Backup {
             if needs_versioning(&entry) && settings.versioning() == Versioning::Off {
                 // It was enabled after the backup began. A restore needs it for this key.
                 *settings = settings.clone().with_versioning(Versioning::Enabled);
+            }
+            if settings.lock.is_none()
+                && entry.versions.iter().any(|it| it.value.about.lock.is_some())
+            {
+                *settings = buckets::updated(
+                    settings.clone(),
+                    &BucketSettings { lock: Some(BucketLock::default()), ..settings.clone() },
+                );
             }
             entry.write(&mut Writer::new(&mut draft.data));
             (entry.key, digest).write(&mut Writer::new(&mut draft.keys));

@@ -74,7 +74,10 @@ pub(crate) struct RestoreArguments {
     /// Also delete the keys of these buckets and this prefix that the backup lacks
     #[arg(long, requires = "existing")]
     delete: bool,
-    /// Also restore the access tokens and S3 keys, from the newest backup that has them; needs the operator's certificate
+    /// Leave out Object Lock and all locks, so that the copy can be deleted after a rehearsal
+    #[arg(long)]
+    without_locks: bool,
+    /// Also restore the quotas, and the access tokens and S3 keys from the newest backup that has them; needs the operator's certificate
     #[arg(long, requires = "passphrase_file")]
     with_tokens: bool,
     /// Take the tokens from this backup instead; those that were revoked since become valid again
@@ -100,6 +103,9 @@ struct Tally {
     /// The keys whose history an interrupted copy has left incomplete, and `keep` could not complete.
     #[serde(skip)]
     with_gap: u64,
+    /// The keys that keep a protected version which differs from the backup.
+    #[serde(skip)]
+    protected: u64,
     #[serde(skip_serializing_if = "Option::is_none")]
     tokens: Option<RestoredTokens>,
     #[serde(skip)]
@@ -111,6 +117,9 @@ pub(crate) async fn run(options: &RestoreArguments, output: Output) -> Outcome<E
     let backup = options.backup.resolve(&repository).await?;
     let mut chain = Chain::read(&repository, backup).await?;
     repository.unless_pruned(backup, add_missed_versioning(&mut chain, options).await).await?;
+    if options.without_locks {
+        chain.manifests[0].buckets.iter_mut().for_each(|it| it.bucket.settings.lock = None);
+    }
     let (chosen, prefix) = options.select(&chain.manifests[0])?;
     let client =
         connect_with(&options.connection, output, |it| it.deadline(deadline(&options.connection)))
@@ -166,6 +175,7 @@ pub(crate) async fn run(options: &RestoreArguments, output: Output) -> Outcome<E
     tally.end_keys(options, is_pruned, progress)?;
     // The tokens come last, so that no application gets access to a half-restored bucket.
     if let Some(tokens) = tokens {
+        restore.restore_quotas(&chosen).await?;
         tally.tokens = Some(tokens.restore(&restore.client, output).await?);
     }
     tally.report(output)
@@ -258,6 +268,19 @@ impl Restore<'_> {
         SavedTokens::find(&self.chain.repository, self.options.tokens_from).await.map(Some)
     }
 
+    /// They come after the keys, which may exceed them. A bucket keeps a quota that the backup lacks.
+    async fn restore_quotas(&self, chosen: &[&SavedBucket]) -> Outcome<()> {
+        for Bucket { name, settings } in chosen.iter().map(|saved| self.wanted(saved)) {
+            let Some(quota) = settings.quota else { continue };
+            let set = self.client.set_quota(name.clone(), quota).await;
+            set.map_err(|error| {
+                let message = format!("The keys are restored, but not the quota of bucket {name} and the tokens: {error}");
+                Failure::new(ExitCode::Unknown, message).advise("Run it again with --existing keep.")
+            })?;
+        }
+        Ok(())
+    }
+
     /// Creates or changes the buckets. `found` has those that the target had before.
     async fn prepare_all<'a>(
         &self,
@@ -336,6 +359,16 @@ impl Restore<'_> {
                 found.name
             ))
             .advise("Enable it with kv bucket set, or restore --into another bucket."));
+        }
+        if saved.bucket.settings.lock.is_some()
+            && found.settings.lock.is_none()
+            && !self.replaces_bucket()
+        {
+            return Err(Failure::usage(format!(
+                "the backup has Object Lock, but bucket {} does not; nothing was written",
+                found.name
+            ))
+            .advise("Enable it with kv bucket set --object-lock, or add --without-locks."));
         }
         // This also shows that the target is available, and that all its nodes support a restore.
         if !self.range(&found).is_empty().await? && self.options.existing.is_none() {
@@ -552,7 +585,7 @@ impl Restore<'_> {
             .is_some_and(|it| !kvorum_s3::is_default_configuration(it));
         if found.is_empty() && has_saved_one && self.options.into.is_none() {
             self.output.warn(&format!(
-                "bucket {name} does not get the backup's S3 configuration, and has no ACL, CORS rules, lifecycle rules or tags. Set them again, or restore with --existing replace and without --prefix."
+                "bucket {name} does not get the backup's S3 configuration, and has no policy, ACL, CORS rules, lifecycle rules or tags. Set them again, or restore with --existing replace and without --prefix."
             ));
         }
         if found.is_empty() || saved.s3_configuration.as_ref() == Some(found) {
@@ -566,7 +599,7 @@ impl Restore<'_> {
             saved.s3_configuration.as_deref().unwrap_or_default(),
         ) {
             self.output.warn(&format!(
-                "bucket {name} has a public ACL that the backup lacks, and the restored keys come under it. Remove it if they are private."
+                "bucket {name} has a public ACL or a policy that the backup lacks, and the restored keys come under it. Remove it if they are private."
             ));
         }
     }
@@ -657,6 +690,9 @@ impl Restore<'_> {
                 }
                 if self.options.into.is_some() {
                     make_private(&mut entry);
+                }
+                if self.options.without_locks {
+                    entry.versions.iter_mut().for_each(|it| it.value.about.lock = None);
                 }
                 let is_left_out = saved.left_out.binary_search(&entry.key).is_ok();
                 let deletes = self.options.delete && is_listed && !is_left_out;
@@ -749,6 +785,13 @@ impl Tally {
                 ));
                 self.with_gap += 1;
             }
+            if written.as_ref().is_ok_and(|it| it.keeps_protected) {
+                output.warn(&format!(
+                    "{} keeps a protected version that differs from the backup.",
+                    key_text(&entry.key)
+                ));
+                self.protected += 1;
+            }
             let done = written.and_then(|Written { done, lost, .. }| match lost.is_empty() {
                 true => Ok(done),
                 false => {
@@ -839,6 +882,14 @@ impl Tally {
             return Err(Failure::new(ExitCode::Unknown, message)
                 .advise("Restore each key that is named above with --prefix KEY, and with --into OTHER or --existing replace.")
                 .advise("--prefix also selects all other keys that begin with KEY, and --existing replace removes their newer versions too."));
+        }
+        if self.left_out == 0 && self.protected > 0 {
+            let count = units::plural(self.protected, "key");
+            let message = format!(
+                "The backup's values are restored, but Object Lock keeps other versions or locks in {count}."
+            );
+            return Err(Failure::new(ExitCode::Conflict, message)
+                .advise("kv versions ls shows until when they are protected."));
         }
         if self.left_out == 0 {
             return Ok(ExitCode::Success);

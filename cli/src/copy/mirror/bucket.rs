@@ -426,7 +426,7 @@ impl BucketMirror {
         for ((written, Wanted { entry, found, .. }), digest) in
             written.into_iter().zip(writes).zip(digests)
         {
-            let Written { done, lost, .. } = match written {
+            let Written { done, lost, keeps_protected, .. } = match written {
                 Ok(written) => written,
                 // A corrupt key of a `consensus` bucket cannot be written either.
                 Err(failure) if found.is_none() && failure.code() == ExitCode::Damaged => {
@@ -439,6 +439,9 @@ impl BucketMirror {
                     continue;
                 }
             };
+            if keeps_protected {
+                self.status.note_protected(&self.name_of(&entry.key));
+            }
             self.count_write(done, digest);
             self.finish(&entry.key, self.name_lost(&entry, &lost));
             if lost.is_empty() {

@@ -303,6 +303,12 @@ impl Status {
         }
     }
 
+    pub(super) fn note_protected(&self, name: &str) {
+        self.remarks.warn(&format!(
+            "the target keeps a protected version of {name} that differs from the source. It has all of the source's versions too."
+        ));
+    }
+
     /// Records that the target has a key as the source has it.
     pub(super) fn note_complete(&self, bucket: &BucketName, key: &Key) {
         if let Some(losses) = self.progress().lost.get_mut(&bucket.plain()) {

@@ -8,6 +8,7 @@
 //! The nodes note in it how far the copy has come, so that a resumed one does not add a version again that was removed meanwhile.
 //!
 //! A cluster of an earlier release can add a version only as the newest. It gets the oldest first, and each is current for a moment.
+//! So does a bucket with Object Lock, because a protected version keeps its revision and its tags.
 
 use std::collections::VecDeque;
 use std::sync::atomic::Ordering;
@@ -112,13 +113,23 @@ fn written_after<'v>(wanted: &[&'v Value], there: &Value, found: &[Value]) -> Ve
     later.filter(|it| !(it.is_null && has_null)).copied().collect()
 }
 
-fn revision_of(found: &Value) -> u64 {
+pub(super) fn revision_of(found: &Value) -> u64 {
     found.dot.expect("it was read from the target").counter
 }
 
 impl KeyWrite<'_> {
     /// `wanted` has the newest version first.
     pub(super) async fn write_history(&mut self, wanted: &[Value]) -> Outcome<Done> {
+        let done = self.write_versions(wanted).await?;
+        self.extend_locks(wanted).await?;
+        Ok(match done {
+            Done::Unchanged if self.has_written => Done::Written,
+            Done::Unchanged if self.keeps_protected => Done::Kept,
+            done => done,
+        })
+    }
+
+    async fn write_versions(&mut self, wanted: &[Value]) -> Outcome<Done> {
         let mut may_fill_gap = true;
         let mut has_undeleted = false;
         // Each round but the last finds a version that the source has lost, fills a gap, or gives a deleted key its value back.
@@ -168,6 +179,12 @@ impl KeyWrite<'_> {
                 if current.is_some() && plan.appends.last().is_some_and(|it| it.is_marker) {
                     return Ok(Done::Kept);
                 }
+            }
+            if plan.removals.iter().chain(&plan.moved).any(|it| self.is_protected(it)) {
+                if is_newest_lost || self.write_around_protected(&intact, &found).await? {
+                    return Ok(self.done());
+                }
+                continue;
             }
             let is_oldest_first = plan.appends.len() > 1;
             let applied = self.apply(plan, found.first()).await;
@@ -356,7 +373,7 @@ impl KeyWrite<'_> {
         let is_incomplete = newer.len() > 1 && self.can_insert().await?;
         let about = current.about.tagged_incomplete(None).filter(|_| is_incomplete);
         let about = about.unwrap_or_else(|| current.about.clone());
-        let is_conditional = self.target.needs_condition(false, false);
+        let is_conditional = self.target.needs_condition(false, false, &about);
         let put = self.put(current, None, |put| match is_conditional {
             true => put.about(about.clone()).if_absent(),
             false => put.about(about.clone()).version(false, false),
@@ -373,7 +390,7 @@ impl KeyWrite<'_> {
         }
     }
 
-    fn comparison(&self) -> Comparison {
+    pub(super) fn comparison(&self) -> Comparison {
         let verifies = self.doubts.target_may_be_damaged;
         Comparison { metadata: Metadata::ContentType, roles: true, verifies, ..Comparison::EXACT }
     }
@@ -437,6 +454,9 @@ impl KeyWrite<'_> {
 
     /// Whether all nodes of the target can add a version beneath the newest. No version has the revision 0, so asking changes nothing.
     async fn can_insert(&self) -> Outcome<bool> {
+        if self.policy().settings.lock.is_some() {
+            return Ok(false);
+        }
         if self.target.can_insert.load(Ordering::Relaxed) {
             return Ok(true);
         }
@@ -494,7 +514,11 @@ impl KeyWrite<'_> {
             let place = Place::Above { current, is_incomplete: has_insertions };
             match self.add_next(place, &mut remaining).await? {
                 Put::Stored(dot) => {
-                    if !self.target.needs_condition(version.is_null, version.is_marker) {
+                    if !self.target.needs_condition(
+                        version.is_null,
+                        version.is_marker,
+                        &version.about,
+                    ) {
                         self.check_follows(top, (version, dot.counter), &insertions).await?;
                     }
                     self.note_added_newest(version);
@@ -560,7 +584,7 @@ impl KeyWrite<'_> {
         let copy = index.map_err(|it| self.unread(it))?.map(|index| remaining.removals[index]);
         let is_null = version.is_null;
         let is_marker = version.is_marker;
-        let is_conditional = self.target.needs_condition(is_null, is_marker);
+        let is_conditional = self.target.needs_condition(is_null, is_marker, &version.about);
         let about = match place {
             Place::Above { is_incomplete: true, .. } => version.about.tagged_incomplete(None),
             _ => None,
@@ -624,11 +648,14 @@ impl KeyWrite<'_> {
         self.edit(revision, VersionEdit::Retag { prefix: INCOMPLETE_TAG.to_owned(), tags }).await
     }
 
-    async fn edit(&mut self, revision: u64, edit: VersionEdit) -> Outcome<()> {
+    pub(super) async fn edit(&mut self, revision: u64, edit: VersionEdit) -> Outcome<()> {
         match self.bucket.edit_version(self.key.to_bytes(), revision, edit, None).await {
             Ok(_) => self.has_written = true,
             // A new null version has already replaced the old one.
             Err(error) if error.refusal() == Some(&RequestError::NoSuchVersion) => {}
+            Err(error) if error.refusal() == Some(&RequestError::Locked) => {
+                self.keeps_protected = true
+            }
             Err(error) => return Err(self.failed(&error)),
         }
         Ok(())

@@ -17,6 +17,7 @@ use tokio::sync::Semaphore;
 
 use crate::copy::scan::{KeyRange, OUTAGE_CODES, RETRY_PAUSE, retry};
 use crate::copy::write::compare::{Comparison, Difference};
+use crate::copy::write::protected::covers;
 use crate::copy::write::value::{LargeValues, Value, without_incomplete_tag};
 use crate::copy::write::{Done, Doubts, Existing, KeyWrite, WritePolicy};
 use crate::keys::transfer::{has_large, read_quorum};
@@ -61,8 +62,13 @@ impl Target {
     /// Whether a version must be added by a conditional put, so that it does not replace another client's write.
     ///
     /// Only an ordinary put can have a condition. It makes the null version unless versioning is enabled. A version of the other kind needs
-    /// an unconditional put, which is undone if it hides such a write.
-    pub(super) fn needs_condition(&self, is_null: bool, is_marker: bool) -> bool {
+    /// an unconditional put, which is undone if it hides such a write. So does one without a retention, which would get the default one.
+    pub(super) fn needs_condition(&self, is_null: bool, is_marker: bool, about: &About) -> bool {
+        let has_default =
+            self.policy.settings.lock.is_some_and(|it| it.default_retention.is_some());
+        if has_default && about.lock().retention.is_none() {
+            return false;
+        }
         let puts_null = self.policy.settings.versioning() != Versioning::Enabled;
         self.policy.existing != Existing::Replace && !is_marker && is_null == puts_null
     }
@@ -98,6 +104,8 @@ pub(crate) struct Written {
     pub(crate) keeps_lost_version: bool,
     /// An interrupted copy has left a gap in the key's history, which could not be filled without changing other versions.
     pub(crate) keeps_gap: bool,
+    /// Object Lock keeps a version in the target from being removed or changed.
+    pub(crate) keeps_protected: bool,
 }
 
 /// Copies keys from a bucket of a backup or of another cluster.
@@ -162,6 +170,7 @@ impl Copier {
                     lost: Vec::new(),
                     keeps_lost_version: false,
                     keeps_gap: false,
+                    keeps_protected: false,
                 }),
                 None => Box::pin(self.write_with_retries(wanted)).await,
             }
@@ -175,7 +184,7 @@ impl Copier {
         };
         let replaces = match self.copies_history(wanted) {
             true if found.versions.is_empty() => {
-                if self.target.needs_condition(*is_null, false) {
+                if self.target.needs_condition(*is_null, false, &value.about) {
                     Replaces::Revision { revision: 0 }
                 } else if self.target.policy.existing == Existing::Replace {
                     Replaces::Version { is_null: *is_null, is_marker: false }
@@ -323,8 +332,8 @@ impl Copier {
         {
             done = Done::Written;
         }
-        let KeyWrite { lost, keeps_lost_version, keeps_gap, .. } = write;
-        Ok(Written { done, lost, keeps_lost_version, keeps_gap })
+        let KeyWrite { lost, keeps_lost_version, keeps_gap, keeps_protected, .. } = write;
+        Ok(Written { done, lost, keeps_lost_version, keeps_gap, keeps_protected })
     }
 
     /// Whether the target has the wanted value, apart from a history that only its own bucket keeps.
@@ -367,8 +376,11 @@ impl Copier {
         if theirs.first().is_some_and(|newest| newest.is_incomplete) {
             return Ok(false);
         }
+        let now_ms = self.target.range.client.time_ms();
         for (ours, theirs) in ours.iter().zip(&theirs) {
-            if !comparison.holds(ours, theirs).await? {
+            if !covers(theirs.about.lock(), ours.about.lock(), now_ms)
+                || !comparison.holds(ours, theirs).await?
+            {
                 return Ok(false);
             }
         }
@@ -412,7 +424,7 @@ pub(crate) fn drop_expired(versions: &mut Vec<KeyVersion>, now_ms: u64) {
     let is_live = |it: &KeyVersion| it.value.expires_at_ms.is_none_or(|at_ms| at_ms > now_ms);
     let has_history = versions.iter().any(|it| !it.is_null) && versions.iter().any(is_live);
     if let Some(newest) = versions.first_mut().filter(|it| has_history && !is_live(it)) {
-        let about = About { written_ms: newest.value.expires_at_ms, description: None };
+        let about = About { written_ms: newest.value.expires_at_ms, ..About::default() };
         newest.value = GetValue { about, ..GetValue::new(newest.value.dot, Default::default()) };
         newest.is_marker = true;
     }

@@ -47,7 +47,7 @@ func LeavesDoubt(refusal wire.Error) bool {
 	case wire.ErrorAppliedBelowW, wire.ErrorOutcomeUnknown, wire.ErrorEarlierAttemptUnknown:
 		return true
 	default:
-		return (tag < wire.ErrorUnavailable || tag > wire.ErrorNeedsUpload) && tag != wire.ErrorBucketChanged
+		return (tag < wire.ErrorUnavailable || tag > wire.ErrorNeedsUpload) && (tag < wire.ErrorBucketChanged || tag > wire.ErrorQuotaExceeded)
 	}
 }
 
@@ -68,7 +68,7 @@ func (c *Cluster) SettlesRetry(bucket string, refusal wire.Error) bool {
 // isRemembered reports whether a key of a consensus bucket remembers this refusal for the operation.
 func isRemembered(refusal wire.Error) bool {
 	switch refusal.Tag() {
-	case wire.ErrorConditionFailed, wire.ErrorNoSuchVersion, wire.ErrorTooManyVersions, wire.ErrorNeedsUpload:
+	case wire.ErrorConditionFailed, wire.ErrorNoSuchVersion, wire.ErrorTooManyVersions, wire.ErrorNeedsUpload, wire.ErrorLocked:
 		return true
 	}
 	return isInvalid(refusal, wire.ArgumentNothingToDelete)

@@ -58,9 +58,11 @@ func traitsOf(request wire.Request) traits {
 	case *wire.GetVersionsRequest:
 		return traits{options: &r.Options, bucket: r.Bucket, key: r.Key, needs: wire.FeatureObjects}
 	case *wire.EditVersionRequest:
-		return traits{options: &r.Options, bucket: r.Bucket, key: r.Key, flags: write, needs: wire.FeatureObjects}
+		needs := wire.FeatureObjects | needsIf(r.Edit != wire.VersionEditRemove, wire.FeatureProtect)
+		return traits{options: &r.Options, bucket: r.Bucket, key: r.Key, flags: write, needs: needs}
 	case *wire.BucketCreateRequest:
 		needs := needsIf(r.Bucket.Settings.Rule == wire.MergeRuleConsensus, wire.FeatureConsensus)
+		needs |= needsIf(r.Bucket.Settings.Lock != nil, wire.FeatureProtect)
 		return traits{flags: write, needs: needs | needsIf(r.Bucket.Settings.State != nil, wire.FeatureObjects)}
 	case *wire.RecentKeysRequest:
 		return traits{options: &r.Options, bucket: r.Bucket, needs: wire.FeatureWatch}
@@ -112,10 +114,12 @@ func needsIf(condition bool, feature uint64) uint64 {
 }
 
 func writeNeeds(replaces wire.Replaces, about wire.About) uint64 {
-	return needsIf(replaces.Tag() == wire.ReplacesRevision, wire.FeatureConsensus) | needsIf(about != wire.About{}, wire.FeatureAbout)
+	return needsIf(replaces.Tag() == wire.ReplacesRevision, wire.FeatureConsensus) | needsIf(about != wire.About{}, wire.FeatureAbout) |
+		needsIf(about.Lock != nil, wire.FeatureProtect)
 }
 
 func batchNeeds(batch *wire.BatchPutRequest) uint64 {
 	hasCondition := slices.ContainsFunc(batch.Items, func(item wire.PutItem) bool { return item.Replaces.Tag() == wire.ReplacesRevision })
-	return needsIf(hasCondition, wire.FeatureConsensus) | needsIf(len(batch.About) > 0, wire.FeatureAbout)
+	hasLock := slices.ContainsFunc(batch.About, func(about wire.About) bool { return about.Lock != nil })
+	return needsIf(hasCondition, wire.FeatureConsensus) | needsIf(len(batch.About) > 0, wire.FeatureAbout) | needsIf(hasLock, wire.FeatureProtect)
 }

@@ -53,6 +53,8 @@ const (
 	ErrorTooManyVersions       ErrorTag = 38
 	ErrorNeedsUpload           ErrorTag = 39
 	ErrorBucketChanged         ErrorTag = 45
+	ErrorLocked                ErrorTag = 46
+	ErrorQuotaExceeded         ErrorTag = 47
 )
 
 func (t ErrorTag) Tag() ErrorTag        { return t }
@@ -108,6 +110,8 @@ func decodeError(r *reader, tag uint16, count int) Error {
 		return readVariant(r, new(StaleOperationError), count)
 	case ErrorBucketBeingRemoved:
 		return readVariant(r, new(BucketBeingRemovedError), count)
+	case ErrorQuotaExceeded:
+		return readVariant(r, new(QuotaExceededError), count)
 	}
 	r.skip(count)
 	return ErrorTag(tag)
@@ -529,6 +533,28 @@ func (m *BucketBeingRemovedError) decode(r *reader, count int) {
 func (*BucketBeingRemovedError) Tag() ErrorTag   { return ErrorBucketBeingRemoved }
 func (*BucketBeingRemovedError) fieldCount() int { return 2 }
 
+// QuotaExceededError is the variant QuotaExceeded of Error.
+type QuotaExceededError struct {
+	What  QuotaKind
+	Limit uint64
+}
+
+func (m *QuotaExceededError) encode(b []byte) []byte {
+	b = appendQuotaKind(b, m.What)
+	b = appendU64(b, m.Limit)
+	return b
+}
+
+func (m *QuotaExceededError) decode(r *reader, count int) {
+	r.require(count, 2)
+	m.What = readQuotaKind(r)
+	m.Limit = readU64(r)
+	r.skip(count - 2)
+}
+
+func (*QuotaExceededError) Tag() ErrorTag   { return ErrorQuotaExceeded }
+func (*QuotaExceededError) fieldCount() int { return 2 }
+
 // OwnerFailure is a struct of the protocol.
 type OwnerFailure struct {
 	Node  NodeID
@@ -643,6 +669,11 @@ const (
 	ArgumentTokenTime         Argument = 35
 	ArgumentS3State           Argument = 36
 	ArgumentInlineBytes       Argument = 37
+	ArgumentNoObjectLock      Argument = 38
+	ArgumentObjectLock        Argument = 39
+	ArgumentRetention         Argument = 40
+	ArgumentLockedExpiry      Argument = 41
+	ArgumentUnfinishedUpgrade Argument = 42
 )
 
 func appendArgument(b []byte, m Argument) []byte { return appendU16(appendArray(b, 1), uint16(m)) }
@@ -779,6 +810,7 @@ const (
 	ChangeRefusalTooFewOwners    ChangeRefusalTag = 8
 	ChangeRefusalLostOwner       ChangeRefusalTag = 9
 	ChangeRefusalNobodyLeft      ChangeRefusalTag = 10
+	ChangeRefusalNotEncrypted    ChangeRefusalTag = 11
 )
 
 func (t ChangeRefusalTag) Tag() ChangeRefusalTag { return t }
@@ -806,6 +838,8 @@ func decodeChangeRefusal(r *reader, tag uint16, count int) ChangeRefusal {
 		return readVariant(r, new(TooFewOwnersChangeRefusal), count)
 	case ChangeRefusalLostOwner:
 		return readVariant(r, new(LostOwnerChangeRefusal), count)
+	case ChangeRefusalNotEncrypted:
+		return readVariant(r, new(NotEncryptedChangeRefusal), count)
 	}
 	r.skip(count)
 	return ChangeRefusalTag(tag)
@@ -912,6 +946,25 @@ func (m *LostOwnerChangeRefusal) decode(r *reader, count int) {
 func (*LostOwnerChangeRefusal) Tag() ChangeRefusalTag { return ChangeRefusalLostOwner }
 func (*LostOwnerChangeRefusal) fieldCount() int       { return 1 }
 
+// NotEncryptedChangeRefusal is the variant NotEncrypted of ChangeRefusal.
+type NotEncryptedChangeRefusal struct {
+	Node string
+}
+
+func (m *NotEncryptedChangeRefusal) encode(b []byte) []byte {
+	b = appendText(b, m.Node)
+	return b
+}
+
+func (m *NotEncryptedChangeRefusal) decode(r *reader, count int) {
+	r.require(count, 1)
+	m.Node = readText(r)
+	r.skip(count - 1)
+}
+
+func (*NotEncryptedChangeRefusal) Tag() ChangeRefusalTag { return ChangeRefusalNotEncrypted }
+func (*NotEncryptedChangeRefusal) fieldCount() int       { return 1 }
+
 // MergeRule is a choice without fields.
 type MergeRule uint16
 
@@ -932,4 +985,21 @@ func readMergeRule(r *reader) MergeRule {
 	tag, count := r.choice()
 	r.skip(count)
 	return MergeRule(tag)
+}
+
+// QuotaKind is a choice without fields.
+type QuotaKind uint16
+
+// The tags of QuotaKind.
+const (
+	QuotaKindBytes    QuotaKind = 1
+	QuotaKindVersions QuotaKind = 2
+)
+
+func appendQuotaKind(b []byte, m QuotaKind) []byte { return appendU16(appendArray(b, 1), uint16(m)) }
+
+func readQuotaKind(r *reader) QuotaKind {
+	tag, count := r.choice()
+	r.skip(count)
+	return QuotaKind(tag)
 }

@@ -994,11 +994,13 @@ func readOptions(r *reader) (m Options) {
 type About struct {
 	WrittenMs   Optional[uint64]
 	Description *Description
+	Lock        *Lock
 }
 
 func (m *About) encode(b []byte) []byte {
 	b = appendOptional(b, m.WrittenMs, appendU64)
 	b = appendPointer(b, m.Description, appendDescription)
+	b = appendPointer(b, m.Lock, appendLock)
 	return b
 }
 
@@ -1006,10 +1008,13 @@ func (m *About) decode(r *reader, count int) {
 	r.require(count, 2)
 	m.WrittenMs = readOptional(r, readU64)
 	m.Description = readPointer(r, readDescription)
-	r.skip(count - 2)
+	if count > 2 {
+		m.Lock = readPointer(r, readLock)
+	}
+	r.skip(count - 3)
 }
 
-func appendAbout(b []byte, m About) []byte { return m.encode(appendArray(b, 2)) }
+func appendAbout(b []byte, m About) []byte { return m.encode(appendArray(b, 3)) }
 
 func readAbout(r *reader) (m About) {
 	m.decode(r, r.array())
@@ -1066,6 +1071,77 @@ func appendTag(b []byte, m Tag) []byte { return m.encode(appendArray(b, 2)) }
 func readTag(r *reader) (m Tag) {
 	m.decode(r, r.array())
 	return m
+}
+
+// Lock is a struct of the protocol.
+type Lock struct {
+	Retention *Retention
+	Hold      bool
+}
+
+func (m *Lock) encode(b []byte) []byte {
+	b = appendPointer(b, m.Retention, appendRetention)
+	b = appendBool(b, m.Hold)
+	return b
+}
+
+func (m *Lock) decode(r *reader, count int) {
+	r.require(count, 2)
+	m.Retention = readPointer(r, readRetention)
+	m.Hold = readBool(r)
+	r.skip(count - 2)
+}
+
+func appendLock(b []byte, m Lock) []byte { return m.encode(appendArray(b, 2)) }
+
+func readLock(r *reader) (m Lock) {
+	m.decode(r, r.array())
+	return m
+}
+
+// Retention is a struct of the protocol.
+type Retention struct {
+	Mode    RetentionMode
+	UntilMs uint64
+}
+
+func (m *Retention) encode(b []byte) []byte {
+	b = appendRetentionMode(b, m.Mode)
+	b = appendU64(b, m.UntilMs)
+	return b
+}
+
+func (m *Retention) decode(r *reader, count int) {
+	r.require(count, 2)
+	m.Mode = readRetentionMode(r)
+	m.UntilMs = readU64(r)
+	r.skip(count - 2)
+}
+
+func appendRetention(b []byte, m Retention) []byte { return m.encode(appendArray(b, 2)) }
+
+func readRetention(r *reader) (m Retention) {
+	m.decode(r, r.array())
+	return m
+}
+
+// RetentionMode is a choice without fields.
+type RetentionMode uint16
+
+// The tags of RetentionMode.
+const (
+	RetentionModeGovernance RetentionMode = 1
+	RetentionModeCompliance RetentionMode = 2
+)
+
+func appendRetentionMode(b []byte, m RetentionMode) []byte {
+	return appendU16(appendArray(b, 1), uint16(m))
+}
+
+func readRetentionMode(r *reader) RetentionMode {
+	tag, count := r.choice()
+	r.skip(count)
+	return RetentionMode(tag)
 }
 
 // List is a struct of the protocol.
@@ -1429,6 +1505,9 @@ type Settings struct {
 	State       *State
 	Revision    *Revision
 	InlineBytes Optional[uint32]
+	Lock        *BucketLock
+	HasPolicy   bool
+	Quota       *Quota
 }
 
 func (m *Settings) encode(b []byte) []byte {
@@ -1440,6 +1519,9 @@ func (m *Settings) encode(b []byte) []byte {
 	b = appendPointer(b, m.State, appendState)
 	b = appendPointer(b, m.Revision, appendRevision)
 	b = appendOptional(b, m.InlineBytes, appendU32)
+	b = appendPointer(b, m.Lock, appendBucketLock)
+	b = appendBool(b, m.HasPolicy)
+	b = appendPointer(b, m.Quota, appendQuota)
 	return b
 }
 
@@ -1459,10 +1541,19 @@ func (m *Settings) decode(r *reader, count int) {
 	if count > 7 {
 		m.InlineBytes = readOptional(r, readU32)
 	}
-	r.skip(count - 8)
+	if count > 8 {
+		m.Lock = readPointer(r, readBucketLock)
+	}
+	if count > 9 {
+		m.HasPolicy = readBool(r)
+	}
+	if count > 10 {
+		m.Quota = readPointer(r, readQuota)
+	}
+	r.skip(count - 11)
 }
 
-func appendSettings(b []byte, m Settings) []byte { return m.encode(appendArray(b, 8)) }
+func appendSettings(b []byte, m Settings) []byte { return m.encode(appendArray(b, 11)) }
 
 func readSettings(r *reader) (m Settings) {
 	m.decode(r, r.array())
@@ -1544,6 +1635,81 @@ func (m *Revision) decode(r *reader, count int) {
 func appendRevision(b []byte, m Revision) []byte { return m.encode(appendArray(b, 4)) }
 
 func readRevision(r *reader) (m Revision) {
+	m.decode(r, r.array())
+	return m
+}
+
+// BucketLock is a struct of the protocol.
+type BucketLock struct {
+	DefaultRetention *DefaultRetention
+}
+
+func (m *BucketLock) encode(b []byte) []byte {
+	b = appendPointer(b, m.DefaultRetention, appendDefaultRetention)
+	return b
+}
+
+func (m *BucketLock) decode(r *reader, count int) {
+	r.require(count, 1)
+	m.DefaultRetention = readPointer(r, readDefaultRetention)
+	r.skip(count - 1)
+}
+
+func appendBucketLock(b []byte, m BucketLock) []byte { return m.encode(appendArray(b, 1)) }
+
+func readBucketLock(r *reader) (m BucketLock) {
+	m.decode(r, r.array())
+	return m
+}
+
+// DefaultRetention is a struct of the protocol.
+type DefaultRetention struct {
+	Mode       RetentionMode
+	DurationMs uint64
+}
+
+func (m *DefaultRetention) encode(b []byte) []byte {
+	b = appendRetentionMode(b, m.Mode)
+	b = appendU64(b, m.DurationMs)
+	return b
+}
+
+func (m *DefaultRetention) decode(r *reader, count int) {
+	r.require(count, 2)
+	m.Mode = readRetentionMode(r)
+	m.DurationMs = readU64(r)
+	r.skip(count - 2)
+}
+
+func appendDefaultRetention(b []byte, m DefaultRetention) []byte { return m.encode(appendArray(b, 2)) }
+
+func readDefaultRetention(r *reader) (m DefaultRetention) {
+	m.decode(r, r.array())
+	return m
+}
+
+// Quota is a struct of the protocol.
+type Quota struct {
+	Bytes    Optional[uint64]
+	Versions Optional[uint64]
+}
+
+func (m *Quota) encode(b []byte) []byte {
+	b = appendOptional(b, m.Bytes, appendU64)
+	b = appendOptional(b, m.Versions, appendU64)
+	return b
+}
+
+func (m *Quota) decode(r *reader, count int) {
+	r.require(count, 2)
+	m.Bytes = readOptional(r, readU64)
+	m.Versions = readOptional(r, readU64)
+	r.skip(count - 2)
+}
+
+func appendQuota(b []byte, m Quota) []byte { return m.encode(appendArray(b, 2)) }
+
+func readQuota(r *reader) (m Quota) {
 	m.decode(r, r.array())
 	return m
 }
@@ -1703,8 +1869,11 @@ type VersionEditTag uint16
 
 // The tags of VersionEdit.
 const (
-	VersionEditRemove VersionEditTag = 1
-	VersionEditRetag  VersionEditTag = 2
+	VersionEditRemove          VersionEditTag = 1
+	VersionEditRetag           VersionEditTag = 2
+	VersionEditRetain          VersionEditTag = 3
+	VersionEditHold            VersionEditTag = 4
+	VersionEditRemoveBypassing VersionEditTag = 5
 )
 
 func (t VersionEditTag) Tag() VersionEditTag  { return t }
@@ -1722,7 +1891,11 @@ func decodeVersionEdit(r *reader, tag uint16, count int) VersionEdit {
 	switch VersionEditTag(tag) {
 	case VersionEditRetag:
 		return readVariant(r, new(RetagVersionEdit), count)
-	case VersionEditRemove:
+	case VersionEditRetain:
+		return readVariant(r, new(RetainVersionEdit), count)
+	case VersionEditHold:
+		return readVariant(r, new(HoldVersionEdit), count)
+	case VersionEditRemove, VersionEditRemoveBypassing:
 	default:
 		r.fail("VersionEdit has the unknown tag %d", tag)
 	}
@@ -1751,6 +1924,47 @@ func (m *RetagVersionEdit) decode(r *reader, count int) {
 
 func (*RetagVersionEdit) Tag() VersionEditTag { return VersionEditRetag }
 func (*RetagVersionEdit) fieldCount() int     { return 2 }
+
+// RetainVersionEdit is the variant Retain of VersionEdit.
+type RetainVersionEdit struct {
+	Retention *Retention
+	Bypass    bool
+}
+
+func (m *RetainVersionEdit) encode(b []byte) []byte {
+	b = appendPointer(b, m.Retention, appendRetention)
+	b = appendBool(b, m.Bypass)
+	return b
+}
+
+func (m *RetainVersionEdit) decode(r *reader, count int) {
+	r.require(count, 2)
+	m.Retention = readPointer(r, readRetention)
+	m.Bypass = readBool(r)
+	r.skip(count - 2)
+}
+
+func (*RetainVersionEdit) Tag() VersionEditTag { return VersionEditRetain }
+func (*RetainVersionEdit) fieldCount() int     { return 2 }
+
+// HoldVersionEdit is the variant Hold of VersionEdit.
+type HoldVersionEdit struct {
+	Hold bool
+}
+
+func (m *HoldVersionEdit) encode(b []byte) []byte {
+	b = appendBool(b, m.Hold)
+	return b
+}
+
+func (m *HoldVersionEdit) decode(r *reader, count int) {
+	r.require(count, 1)
+	m.Hold = readBool(r)
+	r.skip(count - 1)
+}
+
+func (*HoldVersionEdit) Tag() VersionEditTag { return VersionEditHold }
+func (*HoldVersionEdit) fieldCount() int     { return 1 }
 
 // Position is a struct of the protocol.
 type Position struct {

@@ -25,8 +25,8 @@ type vector struct {
 
 // unusedTags are the requests and responses for administration, diagnostics, copying, resuming and direct transfers.
 var unusedTags = map[string]*regexp.Regexp{
-	"request":  regexp.MustCompile(`^(19|2[1-9]|31|3[4-8]|4[0-46]|54|5[89]|8[0-25])$`),
-	"response": regexp.MustCompile(`^(19|2[1-9]|34|4[036]|5[48]|8[125]|91)$`),
+	"request":  regexp.MustCompile(`^(19|2[1-9]|31|3[4-8]|4[0-46-8]|54|5[89]|8[0-25])$`),
+	"response": regexp.MustCompile(`^(19|2[1-9]|34|4[0368]|5[48]|8[125]|91)$`),
 	"greeting": regexp.MustCompile(`^$`),
 }
 

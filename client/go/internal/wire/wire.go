@@ -48,9 +48,10 @@ const (
 	FeatureObjects     uint64 = 128
 	FeatureWatch       uint64 = 256
 	FeatureCatalog     uint64 = 2048
+	FeatureProtect     uint64 = 65536
 
 	Features = FeatureLargeValues | FeatureAbout | FeatureListings | FeatureRedundancy | FeatureConsensus | FeatureObjects |
-		FeatureWatch | FeatureCatalog
+		FeatureWatch | FeatureCatalog | FeatureProtect
 )
 
 // A NodeID identifies a node. The zero value stands for no node.

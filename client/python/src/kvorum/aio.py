@@ -34,6 +34,7 @@ from kvorum.endpoint import Endpoint, Identity, bare
 from kvorum.errors import ConnectError, LargeValue, Limit, RequestError, TooLarge
 from kvorum.lease import TTL_S
 from kvorum.lease import Lease as Lease
+from kvorum.lock import Lock, Retention
 from kvorum.messages import draw_operation
 from kvorum.routing import Topology
 from kvorum.session import Session
@@ -249,6 +250,7 @@ class Client:
 
         :param force: first delete all its keys and their versions, permanently.
         :raises BucketNotEmpty: if it has keys or versions.
+        :raises Locked: with ``force``, if a version is protected. Nothing is deleted then.
         """
         if not force:
             return await self._delete_empty(check_bucket(name))
@@ -258,6 +260,8 @@ class Client:
         try:
             await self._delete_empty(exact)
         except errors.BucketNotEmpty:
+            if settings.lock is not None:
+                await self._check_unprotected(exact)
             await self._clear(Bucket(self._core, exact, False), settings.rule)
             await self._delete_empty(exact)
 
@@ -275,13 +279,31 @@ class Client:
             if (read := await self._core.call(get, messages.StoredDone)).versions:
                 await bucket.delete(item.key, context=read.context, strict=True)
 
+        async for page in self._version_pages(bucket.name):
+            await asyncio.gather(*map(clear_key, page.items))
+
+    async def _check_unprotected(self, name: str) -> None:
+        async for page in self._version_pages(name):
+            if any(it.version.lock.protects(messages.now_ms()) for item in page.items for it in item.versions):
+                raise errors.Locked
+
+    async def _version_pages(self, name: str) -> AsyncIterator[messages.VersionPage]:
         after: bytes | None = None
         while True:
-            keys = messages.List(bucket.name, b"", after, PAGE_ITEMS // 10, False, messages.Options(draw_operation()))
+            keys = messages.List(name, b"", after, PAGE_ITEMS // 10, False, messages.Options(draw_operation()))
             page = await self._core.call(messages.ListVersions(keys, history=True), messages.VersionPage)
-            await asyncio.gather(*map(clear_key, page.items))
+            yield page
             if (after := page.next) is None:
                 return
+
+    async def usage(self, name: str | None = None) -> messages.UsageDone:
+        """How many keys, versions and bytes one bucket holds, or each bucket. No keys are read."""
+        request = messages.AskUsage(None if name is None else check_bucket(name), messages.Options(draw_operation()))
+        return await self._core.call(request, messages.UsageDone)
+
+    async def set_quota(self, name: str, quota: messages.Quota) -> None:
+        """Replaces a bucket's quota; ``Quota()`` removes it. Operator only."""
+        await self._core.call(messages.SetQuota(check_bucket(name), quota), messages.Buckets)
 
     async def show_bucket(self, name: str) -> messages.BucketDescription:
         """A bucket's settings.
@@ -416,6 +438,7 @@ class Bucket(Generic[Data]):
         ttl: float | None = None,
         content_type: str | None = None,
         tags: Mapping[str, str] | None = None,
+        lock: Lock | None = None,
         operation: bytes | None = None,
         retry: bool = False,
         session: Session | None = None,
@@ -430,6 +453,7 @@ class Bucket(Generic[Data]):
         :param ttl: the time to live in seconds, by the cluster's clock. 0 means never, regardless of the bucket's default.
         :param content_type: a media type such as ``image/png``.
         :param tags: user-defined metadata. Up to 4,096 bytes including the content type, without control characters.
+        :param lock: a retention or a legal hold, in a bucket with Object Lock. Without a retention, the bucket's default applies.
         :param operation: the operation id; by default a new one from :func:`draw_operation`.
         :param retry: the same operation was sent before, perhaps by another process.
         :raises KvorumError: its ``not_applied`` says whether it is certain that nothing was applied.
@@ -439,7 +463,7 @@ class Bucket(Generic[Data]):
         ttl_ms = ttl_ms_of(ttl)
         data = check_key(key, self.text), sent(value, self.text)
         request = messages.Put(
-            self.name, *data, replaces, options, expires_at_ms, ttl_ms, described(content_type, tags)
+            self.name, *data, replaces, options, expires_at_ms, ttl_ms, described(content_type, tags, lock)
         )
         if len(request.value) <= upload.inline_bytes(self._core, self.name):
             with contextlib.suppress(errors.NeedsUpload):
@@ -463,6 +487,7 @@ class Bucket(Generic[Data]):
         ttl: float | None = None,
         content_type: str | None = None,
         tags: Mapping[str, str] | None = None,
+        lock: Lock | None = None,
         operation: bytes | None = None,
         retry: bool = False,
         session: Session | None = None,
@@ -478,7 +503,7 @@ class Bucket(Generic[Data]):
         options = self._options(None, w, strict, operation, retry)
         replaces = replaces_of(context, sibling, if_revision, if_absent)
         key_bytes = check_key(key, self.text)
-        about = described(content_type, tags)
+        about = described(content_type, tags, lock)
         request = messages.Put(self.name, key_bytes, b"", replaces, options, expires_at_ms, ttl_ms_of(ttl), about)
         return await upload.store(self._core, request, source, deadline, session, resume)
 
@@ -539,12 +564,39 @@ class Bucket(Generic[Data]):
                 return await self._inlined(key, found.version, deadline)
         raise errors.NoSuchVersion
 
-    async def delete_version(self, key: Data, revision: int, *, deadline: float | None = None) -> None:
+    async def delete_version(
+        self, key: Data, revision: int, *, bypass_governance: bool = False, deadline: float | None = None
+    ) -> None:
         """Permanently removes a version or delete marker. If it is the newest, the next one becomes current.
 
+        :param bypass_governance: remove it even under a retention in governance mode. That needs the right ``UNLOCK``.
         :raises NoSuchVersion: if the key does not have it.
+        :raises Locked: if it has a legal hold or a running retention.
         """
-        edit, options = messages.RemoveVersion(), messages.Options(draw_operation())
+        edit = messages.RemoveBypassing() if bypass_governance else messages.RemoveVersion()
+        await self._edit_version(key, revision, edit, deadline)
+
+    async def set_retention(
+        self,
+        key: Data,
+        revision: int,
+        retention: Retention | None,
+        *,
+        bypass_governance: bool = False,
+        deadline: float | None = None,
+    ) -> None:
+        """Sets or removes the retention of a version in a bucket with Object Lock.
+
+        :raises Locked: if that would weaken a running retention, unless it is in governance mode and is bypassed.
+        """
+        await self._edit_version(key, revision, messages.Retain(retention, bypass_governance), deadline)
+
+    async def set_legal_hold(self, key: Data, revision: int, hold: bool, *, deadline: float | None = None) -> None:
+        """Places or lifts the legal hold of a version. Lifting it needs the right ``UNLOCK``."""
+        await self._edit_version(key, revision, messages.Hold(hold), deadline)
+
+    async def _edit_version(self, key: Data, revision: int, edit: messages.VersionEdit, deadline: float | None) -> None:
+        options = messages.Options(draw_operation())
         request = messages.EditVersion(self.name, check_key(key, self.text), revision, edit, None, options)
         await self._call(request, messages.PutDone, deadline)
 

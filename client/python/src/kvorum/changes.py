@@ -45,9 +45,14 @@ class StartCatalog:
     """Starts the catalog of buckets and tokens, which finishes an upgrade. Releases without it can no longer be members."""
 
 
+@dataclass(frozen=True)
+class RequireEncryption:
+    """Requires encrypted disks, for good. Nodes without the setting ``encryption`` can no longer be members."""
+
+
 ChangeStep = Annotated[
-    Move | Cancel | Lose | AddClass | AllowConsensus | StartCatalog,
-    Choice({1: Move, 2: Cancel, 3: Lose, 4: AddClass, 5: AllowConsensus, 6: StartCatalog}),
+    Move | Cancel | Lose | AddClass | AllowConsensus | StartCatalog | RequireEncryption,
+    Choice({1: Move, 2: Cancel, 3: Lose, 4: AddClass, 5: AllowConsensus, 6: StartCatalog, 7: RequireEncryption}),
 ]
 
 

@@ -37,6 +37,7 @@ from kvorum.errors import (
     EarlierAttemptUnknown,
     InvalidArgument,
     KvorumError,
+    Locked,
     NeedsUpload,
     NoAnswer,
     NoSuchBucket,
@@ -130,6 +131,7 @@ _WRITES = (
     messages.Update,
     messages.CreateBucket,
     messages.SetBucket,
+    messages.SetQuota,
     messages.ChangeCluster,
     messages.FinishUpload,
     messages.AbortUpload,
@@ -911,7 +913,7 @@ def _settles_retry(error: RequestError | None) -> bool:
     """Whether this reply to a retry proves that no attempt was or will be applied. Only ``consensus`` buckets send it unwrapped."""
     if isinstance(error, InvalidArgument):
         return error.argument == Argument.NOTHING_TO_DELETE
-    return isinstance(error, ConditionFailed | NoSuchVersion | TooManyVersions | NeedsUpload)
+    return isinstance(error, ConditionFailed | NoSuchVersion | TooManyVersions | NeedsUpload | Locked)
 
 
 def _needs_other_rule(error: Exception) -> bool:

@@ -106,6 +106,12 @@ class Argument(OpenEnum):
     DEFAULT_BUCKET = 28
     TOKEN_TIME = 35
     S3_STATE = 36
+    INLINE_BYTES = 37
+    NO_OBJECT_LOCK = 38
+    OBJECT_LOCK = 39
+    RETENTION = 40
+    LOCKED_EXPIRY = 41
+    UNFINISHED_UPGRADE = 42
 
 
 _REMEDIES = {
@@ -115,7 +121,12 @@ _REMEDIES = {
     Argument.VERSIONING: "versions need a consensus bucket; once enabled, versioning can only be suspended",
     Argument.DEFAULT_BUCKET: "the bucket default cannot be deleted",
     Argument.TOKEN_TIME: "the token's creation time is too old or too far ahead: check this machine's clock",
-    Argument.S3_STATE: "this bucket holds the S3 gateways' records, which must not expire or keep versions",
+    Argument.S3_STATE: "this bucket holds the S3 gateways' records, which must not expire, keep versions or have a quota",
+    Argument.NO_OBJECT_LOCK: "a retention or a legal hold needs a value in a bucket with Object Lock",
+    Argument.OBJECT_LOCK: "a bucket with Object Lock keeps versioning enabled, and has no time to live",
+    Argument.RETENTION: "a retention lasts at most 10 years in compliance mode, and 1,000 in governance mode",
+    Argument.LOCKED_EXPIRY: "a locked version cannot have a time to live",
+    Argument.UNFINISHED_UPGRADE: "the cluster's upgrade is not finished: run kv cluster upgrade finish",
     Argument.MAJORITY: "a consensus bucket keeps 3 copies or more and always uses a majority: leave out r and w",
 }
 
@@ -148,7 +159,7 @@ class AccessReason(OpenEnum):
 
 @dataclass(frozen=True)
 class NeededRights:
-    """Rights on a bucket, as a bit mask: 1 read, 2 write, 4 admin."""
+    """Rights on a bucket, as a bit mask: 1 read, 2 write, 4 admin, 8 unlock."""
 
     bucket: Annotated[str, Name]
     rights: int
@@ -675,6 +686,31 @@ class BucketChanged(RequestError):
     _text = "the bucket's settings have changed since they were read"
 
 
+@dataclass(eq=False)
+class Locked(RequestError):
+    """The write would remove or change a version with a legal hold or a running retention. Nothing was applied."""
+
+    code = 46
+    _text = "the version is protected by Object Lock"
+
+
+class QuotaKind(OpenEnum):
+    """What a quota limits."""
+
+    BYTES = 1
+    VERSIONS = 2
+
+
+@dataclass(eq=False)
+class QuotaExceeded(RequestError):
+    """The write would take the bucket over its quota. Nothing was applied. Deletes still work."""
+
+    code = 47
+    _text = "the bucket's quota is used up"
+    what: QuotaKind
+    limit: int
+
+
 ERRORS: dict[int, type[RequestError]] = {
     kind.code: kind
     for kind in (
@@ -683,7 +719,7 @@ ERRORS: dict[int, type[RequestError]] = {
         DiskFull, Stopping, Unauthenticated, Forbidden, NoSuchToken,
         EarlierAttemptUnknown, ClockSkew, SessionUnmet, LargeValue, NoSuchUpload, PartsMissing, Replaced, OldNode,
         ChangeRefused, MemoryFull, ConditionFailed, StaleOperation, BucketNotEmpty, BucketBeingRemoved, NoSuchVersion,
-        TooManyVersions, NeedsUpload, BucketChanged,
+        TooManyVersions, NeedsUpload, BucketChanged, Locked, QuotaExceeded,
     )
 }  # fmt: skip
 """Every error that a node of this version sends, by its code."""

@@ -7,10 +7,11 @@ from dataclasses import dataclass
 from typing import Annotated, Any, Generic
 
 from kvorum.about import UNTOLD, About, Tag
-from kvorum.changes import ChangeStep, ClusterDone, StartCatalog
+from kvorum.changes import ChangeStep, ClusterDone, RequireEncryption, StartCatalog
 from kvorum.data import Data
 from kvorum.errors import ERRORS, OpenEnum, OwnerCause, RequestError, UnknownError
 from kvorum.errors import MergeRule as MergeRule
+from kvorum.lock import BucketLock, DefaultRetention, Lock, Retention
 from kvorum.testimony import AskTasks, SetTasksFloor, TasksDone, TombstonesDone, WhyDone
 from kvorum.wire import Choice, Context, Name
 
@@ -39,10 +40,13 @@ CATALOG = 2048
 """Feature bit: the client or node supports the catalog, in which a majority decides buckets and tokens."""
 STATE_REPLACEMENT = 16384
 """Feature bit: the node can replace a CRDT state or a ``lossy-lww`` value with an exported one."""
+PROTECT = 65536
+"""Feature bit: the client or node supports Object Lock, usage and quotas."""
 
 FEATURES = (
     LARGE_VALUES | ABOUT | LISTINGS | EPOCHS | REDUNDANCY | CONSENSUS | OBJECTS | WATCH | CATALOG | STATE_REPLACEMENT
-)
+    | PROTECT
+)  # fmt: skip
 """All features that this client supports."""
 
 BucketName = Annotated[str, Name]
@@ -429,6 +433,14 @@ class BucketRevision:
 
 
 @dataclass(frozen=True)
+class Quota:
+    """Limits on a bucket. ``None`` means no limit."""
+
+    bytes: int | None = None
+    versions: int | None = None
+
+
+@dataclass(frozen=True)
 class BucketSettings:
     """The settings of a bucket. ``None`` for ``r`` or ``w`` means a majority of the owners."""
 
@@ -442,6 +454,16 @@ class BucketSettings:
     """Set by the cluster. A change that names a revision applies only if it is still the newest."""
     inline_bytes: int | None = dataclasses.field(default=None, metadata={"omitted": True})
     """Puts erasure-code longer values. From 128 KiB to 1 MiB, with the rule ``CONSENSUS``. In a change, ``None`` keeps it."""
+    lock: BucketLock | None = dataclasses.field(default=None, metadata={"omitted": True})
+    """Object Lock. In a change, ``None`` keeps it."""
+    has_policy: bool = dataclasses.field(default=False, metadata={"omitted": True})
+    """Set by an S3 gateway once the bucket gets a policy."""
+    quota: Quota | None = dataclasses.field(default=None, metadata={"omitted": True})
+    """Only ``set_quota`` changes it."""
+
+    def with_object_lock(self, default_retention: DefaultRetention | None = None) -> BucketSettings:
+        """A copy with Object Lock and enabled versioning, which need the rule ``CONSENSUS``. Object Lock cannot be turned off."""
+        return dataclasses.replace(self.with_versioning(), lock=BucketLock(default_retention))
 
     def with_versioning(self, versioning: Versioning = Versioning.ENABLED) -> BucketSettings:
         """A copy with this versioning, which needs the rule ``CONSENSUS``."""
@@ -738,13 +760,13 @@ class LocatePart:
     options: Options
 
 
-READ, WRITE, ADMIN = 1, 2, 4
+READ, WRITE, ADMIN, UNLOCK = 1, 2, 4, 8
 """The rights of a :class:`Grant`. Combine them with ``|``."""
 
 
 @dataclass(frozen=True)
 class Grant:
-    """Rights on one bucket or on all, as a bit mask: 1 read, 2 write, 4 admin."""
+    """Rights on one bucket or on all, as a bit mask: 1 read, 2 write, 4 admin, 8 unlock."""
 
     bucket: BucketName | None
     rights: int
@@ -844,6 +866,22 @@ class ExportTokens:
     """Lists all tokens with their digests and S3 secrets, for a backup."""
 
 
+@dataclass(frozen=True)
+class SetQuota:
+    """Replaces a bucket's quota."""
+
+    name: BucketName
+    quota: Quota
+
+
+@dataclass(frozen=True)
+class AskUsage:
+    """Asks for the usage of one bucket, or of all."""
+
+    bucket: BucketName | None
+    options: Options
+
+
 class CatalogList(OpenEnum):
     """A list that a node can answer from its own copy of the catalog."""
 
@@ -895,13 +933,39 @@ class Retag:
 
 
 @dataclass(frozen=True)
+class Retain:
+    """Sets or removes a version's retention."""
+
+    retention: Retention | None
+    bypass: bool
+
+
+@dataclass(frozen=True)
+class Hold:
+    """Places or lifts a version's legal hold."""
+
+    hold: bool
+
+
+@dataclass(frozen=True)
+class RemoveBypassing:
+    """Removes a version even under a retention in governance mode."""
+
+
+VersionEdit = Annotated[
+    RemoveVersion | Retag | Retain | Hold | RemoveBypassing,
+    Choice({1: RemoveVersion, 2: Retag, 3: Retain, 4: Hold, 5: RemoveBypassing}),
+]
+
+
+@dataclass(frozen=True)
 class EditVersion:
     """Changes one version of a key."""
 
     bucket: BucketName
     key: bytes
     revision: int
-    edit: Annotated[RemoveVersion | Retag, Choice({1: RemoveVersion, 2: Retag})]
+    edit: VersionEdit
     condition: int | None
     options: Options
 
@@ -986,6 +1050,8 @@ REQUEST = Choice(
         44: GatewayTokens,
         45: LocalList,
         46: ExportTokens,
+        47: SetQuota,
+        48: AskUsage,
         50: BeginUpload,
         51: PlacePart,
         52: PutPiece,
@@ -1076,6 +1142,11 @@ class Version(Generic[Data]):
     def tags(self) -> dict[str, str]:
         """The tags that its writer gave it."""
         return {tag.name: tag.value for tag in self.about.description.tags} if self.about.description else {}
+
+    @property
+    def lock(self) -> Lock:
+        """Its retention and legal hold."""
+        return self.about.lock or Lock()
 
     @property
     def size(self) -> int:
@@ -1417,6 +1488,13 @@ class CatalogState(OpenEnum):
     LOST = 6
 
 
+class DiskEncryption(OpenEnum):
+    """What encrypts a node's disks."""
+
+    DM_CRYPT = 1
+    EXTERNAL = 2
+
+
 @dataclass(frozen=True)
 class CatalogStatus:
     """A node's copy of the catalog."""
@@ -1425,6 +1503,8 @@ class CatalogStatus:
     revision: int
     conflicts: tuple[bytes, ...]
     """Peers that have another catalog. The node treats them as down."""
+    requires_encryption: bool = False
+    encryption: DiskEncryption | None = None
 
 
 @dataclass(frozen=True)
@@ -1641,6 +1721,34 @@ class ExportedTokens:
     """All access tokens, for a backup."""
 
     tokens: tuple[ExportedToken, ...]
+
+
+@dataclass(frozen=True)
+class Usage:
+    """What a bucket holds. Each value counts once, whatever its number of replicas."""
+
+    keys: int
+    versions: int
+    bytes: int
+    upload_bytes: int
+
+
+@dataclass(frozen=True)
+class BucketUsage:
+    """The usage and the quota of one bucket."""
+
+    name: BucketName
+    usage: Usage
+    quota: Quota
+
+
+@dataclass(frozen=True)
+class UsageDone:
+    """The usage of buckets, ascending by name."""
+
+    buckets: tuple[BucketUsage, ...]
+    is_complete: bool
+    """False if the share of some partitions is an estimate, because their owners are down."""
 
 
 @dataclass(frozen=True)
@@ -1893,6 +2001,7 @@ RESPONSE = Choice(
         40: Tokens,
         43: RevocationLists,
         46: ExportedTokens,
+        48: UsageDone,
         51: Placed,
         52: PieceDone,
         53: Sealed,
@@ -1924,13 +2033,13 @@ Request = (
     DataRequest | InSession | GetTopology | GetStatus | GetDiagnosis | CreateBucket | SetBucket | ShowBucket | ListBuckets
     | AskTasks | AskHints | AskTombstones | Repair | Why | ListConflicts | CreateToken | ListTokens | RevokeToken
     | AskCluster | ChangeCluster | ListAtRisk | RevokeCertificates | SetTasksFloor | BucketVacancy | GatewayTokens
-    | LocalList | ExportTokens
+    | LocalList | ExportTokens | SetQuota | AskUsage
 )  # fmt: skip
 Response = (
     DataResponse | Failed | Done | SessionDone | TopologyDone | StatusDone | Diagnosis | TasksDone | RepairDone | HintsDone
     | TombstonesDone | WhyDone | ConflictsDone | Buckets | Tokens | StoredDone | Placed | PieceDone | Sealed | UploadedParts
     | RangeDone | UploadsDone | PartHolders | ClusterDone | AtRiskPage | RevocationLists | KeyVersions | VersionPage
-    | DigestPage | KeyState | BatchStateDone | RecentPage | UnverifiedRange | ExportedTokens
+    | DigestPage | KeyState | BatchStateDone | RecentPage | UnverifiedRange | ExportedTokens | UsageDone
 )  # fmt: skip
 
 
@@ -1943,10 +2052,28 @@ def with_options(request: DataRequest, deadline_ms: int, retry: bool, operation:
     return dataclasses.replace(request, options=options)
 
 
+def _needs_protection(request: Request) -> bool:
+    match request:
+        case Put(about=about) | FinishUpload(about=about):
+            return about.lock is not None
+        case BatchPut():
+            return any(about.lock is not None for about in request.about)
+        case EditVersion():
+            return not isinstance(request.edit, RemoveVersion | Retag)
+        case CreateBucket(bucket=bucket) | SetBucket(bucket=bucket):
+            return bucket.settings.lock is not None or bucket.settings.has_policy
+        case ChangeCluster():
+            return isinstance(request.step, RequireEncryption)
+        case _:
+            return isinstance(request, SetQuota | AskUsage)
+
+
 def needs(request: Request) -> int:
     """The features that a node needs for a request. An older node would ignore part of it, or fail without naming the cause."""
     if isinstance(request, InSession):
         return needs(request.request)
+    if _needs_protection(request):
+        return PROTECT
     if isinstance(request, Update) and request.replaces:
         return STATE_REPLACEMENT
     if isinstance(request, WatchRequest) or isinstance(getattr(request, "replaces", None), AsVersion):

@@ -97,6 +97,14 @@ class NobodyLeft(ChangeRefusal):
 
 
 @dataclass(frozen=True)
+class NotEncrypted(ChangeRefusal):
+    """A member's settings do not say that its disks are encrypted."""
+
+    _text = "{node} runs without the setting `encryption`"
+    node: str
+
+
+@dataclass(frozen=True)
 class OtherRefusal(ChangeRefusal):
     """A reason that a later version added."""
 
@@ -116,6 +124,7 @@ CHANGE_REFUSAL = Choice(
         8: TooFewOwners,
         9: LostOwner,
         10: NobodyLeft,
+        11: NotEncrypted,
     },
     OtherRefusal,
 )

@@ -117,10 +117,13 @@ def take_uint(raw: Any) -> int:
 
 
 def put_fields(value: Any) -> list[Any]:
-    """The fields of a message in their order. A last field with the metadata ``omitted`` is left out if it is ``None``."""
+    """The fields of a message in their order. Last fields with the metadata ``omitted`` are left out if they are not set."""
     plan = _plan(type(value))
     fields = [put(getattr(value, name)) for name, put, _, _ in plan]
-    if fields and fields[-1] is None and value.__dataclass_fields__[plan[-1][0]].metadata.get("omitted"):
+    for name, *_ in reversed(plan):
+        is_set = fields[-1] is not None and fields[-1] is not False
+        if is_set or not value.__dataclass_fields__[name].metadata.get("omitted"):
+            break
         fields.pop()
     return fields
 

@@ -83,7 +83,8 @@ impl Bucket {
         self.begin_upload(key, &settings, ttl.map(|ttl| ttl.as_millis() as u64)).await
     }
 
-    /// Removes an upload's parts immediately. **Safe only if no client has ever tried to finish it, or will.**
+    /// Removes an upload's parts immediately. **Safe only if no client has ever tried to finish it, or will.** In a `consensus`
+    /// bucket, nodes of this release only check a moment later whether the upload was aborted.
     ///
     /// # Errors
     /// [`OperationError`].

@@ -7,6 +7,7 @@ use s3s::{S3Result, s3_error};
 use super::{read, tagging};
 use crate::access::{Call, Need};
 use crate::audit::Entry;
+use crate::catalog::S3Bucket;
 use crate::error::require;
 use crate::object::{self, ACL, OWNER};
 
@@ -56,6 +57,22 @@ pub(super) fn requested(call: &Call, policy: Option<AccessControlPolicy>) -> S3R
     Ok(public)
 }
 
+/// Passes on the result of [`requested`], unless the ACL is public and the bucket blocks that.
+pub(super) async fn unless_blocked(
+    call: &Call,
+    bucket: &S3Bucket,
+    public: S3Result<Rights>,
+) -> S3Result<Rights> {
+    let is_public = public.as_ref().is_ok_and(|it| *it != Rights::NONE)
+        || call.header("x-amz-acl") == Some("authenticated-read");
+    require!(
+        !is_public || !call.public_access_block(bucket).await?.block_public_acls,
+        AccessDenied,
+        "Access Denied: the ACL is public, and the bucket has BlockPublicAcls."
+    );
+    public
+}
+
 /// A grantee's URI or id. A group with a user's type or name may be meant as that user, and must not make anything public.
 fn name_of(grantee: Grantee) -> S3Result<Option<String>> {
     let given = |text: Option<String>| text.filter(|it| !it.is_empty());
@@ -95,13 +112,14 @@ pub(super) fn tag(public: Rights) -> Option<Tag> {
     public.contains(Rights::READ).then(|| object::tag(ACL, "public-read"))
 }
 
-/// The public's grants, and then the owner's.
-fn grants(call: &Call, public: Rights) -> Option<Vec<Grant>> {
+/// The public's grants if they take effect, and then the owner's.
+async fn grants(call: &Call, bucket: &S3Bucket, public: Rights) -> S3Result<Option<Vec<Grant>>> {
+    let public = if call.honours_acls(bucket).await? { public } else { Rights::NONE };
     let mut grants = Vec::new();
     for (right, permission) in
         [(Rights::READ, Permission::READ), (Rights::WRITE, Permission::WRITE)]
     {
-        if public.contains(right) && call.gateway.options.public_acls {
+        if public.contains(right) {
             let everyone = Grantee {
                 display_name: None,
                 email_address: None,
@@ -120,7 +138,7 @@ fn grants(call: &Call, public: Rights) -> Option<Vec<Grant>> {
         uri: None,
     };
     grants.push(grant(owner, Permission::FULL_CONTROL));
-    Some(grants)
+    Ok(Some(grants))
 }
 
 fn grant(grantee: Grantee, permission: &'static str) -> Grant {
@@ -133,7 +151,10 @@ pub(super) async fn get_bucket_acl(
 ) -> S3Result<dto::GetBucketAclOutput> {
     let bucket = call.current_bucket(&input.bucket, Need::See).await?;
     let public = call.gateway.catalog.read_configuration(&bucket).await?.public;
-    Ok(dto::GetBucketAclOutput { grants: grants(&call, public), owner: object::owner() })
+    Ok(dto::GetBucketAclOutput {
+        grants: grants(&call, &bucket, public).await?,
+        owner: object::owner(),
+    })
 }
 
 pub(super) async fn put_bucket_acl(
@@ -141,7 +162,8 @@ pub(super) async fn put_bucket_acl(
     input: dto::PutBucketAclInput,
 ) -> S3Result<dto::PutBucketAclOutput> {
     let bucket = call.current_bucket(&input.bucket, Need::Admin).await?;
-    let public = replacement(&call, input.access_control_policy)?;
+    let public =
+        unless_blocked(&call, &bucket, replacement(&call, input.access_control_policy)).await?;
     if public != call.gateway.catalog.read_configuration(&bucket).await?.public {
         call.gateway.catalog.configure(&bucket, |it| it.public = public).await?;
     } else {
@@ -160,7 +182,7 @@ pub(super) async fn get_object_acl(
     let is_public = object.value.about.tag(ACL).is_some();
     let public = if is_public { Rights::READ } else { Rights::NONE };
     Ok(dto::GetObjectAclOutput {
-        grants: grants(&call, public),
+        grants: grants(&call, &bucket, public).await?,
         owner: object::owner(),
         ..Default::default()
     })
@@ -178,7 +200,8 @@ pub(super) async fn put_object_acl(
         call.bucket(&input.bucket, Need::to_read(&input.key, id)).await?;
     }
     let need = if id.is_some() { Need::EditVersion(&input.key) } else { Need::Edit(&input.key) };
-    call.bucket(&input.bucket, need).await?;
+    let bucket = call.bucket(&input.bucket, need).await?;
+    unless_blocked(&call, &bucket, Ok(public)).await?;
     let acl = describe(if tags.is_empty() { Rights::NONE } else { Rights::READ });
     let detail = id.map_or(acl.clone(), |id| format!("{acl}, version {id}"));
     let started =

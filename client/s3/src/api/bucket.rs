@@ -11,7 +11,8 @@ use s3s::{S3Result, s3_error};
 use super::list::Scan;
 use super::{acl, tagging};
 use crate::access::{Call, Need};
-use crate::catalog::{Configuration, S3Bucket, Stored, to_xml};
+use crate::catalog::S3Bucket;
+use crate::configuration::{Configuration, Stored, to_xml};
 use crate::error::{require, translate};
 use crate::user_agent::UserAgent;
 use crate::{limits, object};
@@ -19,8 +20,13 @@ use crate::{limits, object};
 /// In this region, S3 reports no location, and creating one's own bucket again succeeds.
 const FIRST_REGION: &str = "us-east-1";
 
-pub(super) fn describe_creation(call: &Call, _: &dto::CreateBucketInput) -> Option<String> {
-    acl::requested(call, None).ok().map(acl::describe)
+pub(super) fn describe_creation(call: &Call, input: &dto::CreateBucketInput) -> Option<String> {
+    let acl = acl::describe(acl::requested(call, None).ok()?);
+    Some(if input.object_lock_enabled_for_bucket == Some(true) {
+        format!("{acl}, object lock")
+    } else {
+        acl
+    })
 }
 
 pub(super) async fn create_bucket(
@@ -46,7 +52,11 @@ pub(super) async fn create_bucket(
         None => Vec::new(),
     };
     tagging::check(&tag_set, limits::BUCKET_TAGS)?;
-    let requested = Requested { public, tag_set };
+    let requested = Requested {
+        public,
+        tag_set,
+        has_object_lock: input.object_lock_enabled_for_bucket == Some(true),
+    };
     let is_new = call.is_granted(name, Need::Admin) && create(&call, name, &requested).await?;
     // Some clients create their bucket before each upload, even without the right to.
     let bucket = match catalog.find(|known| known.buckets.get(name).cloned()).await? {
@@ -59,6 +69,11 @@ pub(super) async fn create_bucket(
         }
         _ => return Err(call.denied()),
     };
+    require!(
+        !requested.has_object_lock || bucket.settings.lock.is_some(),
+        BucketAlreadyOwnedByYou,
+        "The bucket exists without Object Lock, and was not changed. PutObjectLockConfiguration enables it."
+    );
     if is_new {
         configure_new(&call, &bucket, &requested).await?;
     } else {
@@ -87,7 +102,7 @@ async fn create(call: &Call, name: &str, requested: &Requested) -> S3Result<bool
         let note = catalog.state.put(creation_key(name), requested.encoded()?);
         note.ttl(limits::CREATION_AGE).send().await.map_err(translate)?;
     }
-    match catalog.create(&parsed).await {
+    match catalog.create(&parsed, requested.has_object_lock).await {
         Ok(()) => Ok(true),
         Err(error) if error.refusal() == Some(&RequestError::BucketExists) => {
             match existing(call, name).await? {
@@ -131,6 +146,8 @@ pub(super) async fn end_creation(call: &Call, name: &str) -> S3Result<()> {
 struct Requested {
     public: Rights,
     tag_set: Vec<dto::Tag>,
+    /// This is a setting, which the bucket gets when it is created.
+    has_object_lock: bool,
 }
 
 impl Requested {

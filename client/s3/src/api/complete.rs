@@ -12,9 +12,9 @@ use s3s::crypto::{Checksum as _, Md5};
 use s3s::dto::{self, ChecksumType, CompletedPart};
 use s3s::{S3Error, S3ErrorCode, S3Result, s3_error};
 
-use super::lifecycle;
 use super::multipart::{BEGUN_BY_PUBLIC, Open, StoredPart, Upload};
 use super::write::{Payload, Stored, Target};
+use super::{lifecycle, lock};
 use crate::access::Call;
 use crate::checksum::{Algorithm, Checksum, checksum_fields, with_checksum};
 use crate::error::{refusal, require, translate};
@@ -286,8 +286,8 @@ fn metadata(open: &Open, etag: &str, checksum: Option<Checksum>, parts: &[Stored
     if let Some(checksum) = checksum {
         digests.push(object::tag(object::CHECKSUM, checksum.text()));
     }
-    let mut about =
-        open.record.about.retagged(BEGUN_BY_PUBLIC, &[]).retagged(object::CHECKSUM, &digests);
+    let about = lock::from_upload(open.record.about.retagged(BEGUN_BY_PUBLIC, &[]));
+    let mut about = about.retagged(object::CHECKSUM, &digests);
 
     let runs = parts.chunk_by(|left, right| left.size == right.size);
     let sizes: Vec<String> = runs.map(|run| format!("{}*{}", run[0].size, run.len())).collect();

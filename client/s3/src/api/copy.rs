@@ -88,7 +88,7 @@ fn replaces(call: &Call, directive: &str) -> S3Result<bool> {
 
 /// The metadata that a copy takes from its source: the content headers and the user's metadata.
 fn inherited(source: &About) -> About {
-    let mut about = About { written_ms: None, ..source.clone() };
+    let mut about = About { written_ms: None, ..source.clone().without_lock() };
     for name in [
         object::ETAG,
         object::CHECKSUM,
@@ -118,7 +118,10 @@ pub(super) async fn copy_object(
     let about = if replaces(&call, "x-amz-metadata-directive")? {
         object::described(&call.headers)?
     } else {
-        let changes = !is_onto_itself || algorithm.is_some() || input.storage_class.is_some();
+        let changes = !is_onto_itself
+            || algorithm.is_some()
+            || input.storage_class.is_some()
+            || input.server_side_encryption.is_some();
         require!(
             changes,
             InvalidRequest,
@@ -130,7 +133,7 @@ pub(super) async fn copy_object(
         true => tagging::in_header(input.tagging.as_deref()),
         false => tagging::of(&original.about),
     };
-    let about = complete_metadata(&call, &about, &tags)?;
+    let about = complete_metadata(&call, &target, &about, &tags).await?;
     // An early 200 can carry neither a failed condition nor the version id.
     let needs_head = target.condition != Condition::default()
         || target.bucket.settings.versioning() == Versioning::Enabled;

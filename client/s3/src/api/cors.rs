@@ -6,7 +6,7 @@ use s3s::{S3Result, dto};
 
 use crate::Gateway;
 use crate::access::{Call, Need};
-use crate::catalog::to_xml;
+use crate::configuration::to_xml;
 use crate::error::{custom, require};
 use crate::http::{Tracked, header};
 

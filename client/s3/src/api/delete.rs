@@ -10,8 +10,8 @@ use s3s::dto::{self, DeletedObject, ObjectIdentifier};
 use s3s::{S3ErrorCode, S3Result, s3_error};
 use tokio::time::{Instant, timeout_at};
 
-use super::read;
 use super::write::Condition;
+use super::{lock, read};
 use crate::access::{Call, Need};
 use crate::audit::Entry;
 use crate::catalog::S3Bucket;
@@ -31,11 +31,19 @@ async fn delete(
     let key = object::key(&wanted.key)?.to_bytes();
     let id = wanted.version_id.as_deref();
     let entry = || {
-        let detail = id.map(|id| format!("version {id}"));
+        let bypass = if lock::asks_to_bypass(call) { ", asking to bypass governance" } else { "" };
+        let detail = id.map(|id| format!("version {id}{bypass}"));
         Entry::of_call(call, name).with_key(&wanted.key).with_detail(detail)
     };
     let need = if id.is_some() { Need::EditVersion(&wanted.key) } else { Need::Write(&wanted.key) };
-    let bucket = call.bucket(name, need).await.inspect_err(|error| {
+    let skips_policy =
+        is_in_batch && Planted::BatchCheckedOnce.is_armed() && call.is_granted(name, need);
+    let bucket = if skips_policy {
+        call.gateway.catalog.bucket(name).await
+    } else {
+        call.bucket(name, need).await
+    };
+    let bucket = bucket.inspect_err(|error| {
         // The router logs the refusal of a whole request.
         if is_in_batch && *error.code() == S3ErrorCode::AccessDenied {
             entry().log_refused(Some(error.code().as_str()));
@@ -43,7 +51,7 @@ async fn delete(
     })?;
     let is_audited = id.is_some() || is_in_batch && !Planted::AuditLacksObjects.is_armed();
     let started = is_audited.then(|| entry().start());
-    let result = delete_from(&bucket, key, wanted, condition).await;
+    let result = delete_from(call, &bucket, key, wanted, condition).await;
     if let Some(started) = started {
         started.end(&result);
     }
@@ -51,6 +59,7 @@ async fn delete(
 }
 
 async fn delete_from(
+    call: &Call,
     bucket: &S3Bucket,
     key: Bytes,
     wanted: &ObjectIdentifier,
@@ -79,8 +88,12 @@ async fn delete_from(
             let found = read::find(bucket, &wanted.key, Some(id), false).await?;
             check(wanted, condition, found.as_ref())?;
             let Some(found) = found else { return Ok(deleted(None)) };
-            let removal =
-                bucket.keys.edit_version(key.clone(), found.revision(), VersionEdit::Remove, None);
+            let edit =
+                match lock::bypasses(call, bucket, &wanted.key, found.value.about.lock()).await? {
+                    true => VersionEdit::RemoveBypassing,
+                    false => VersionEdit::Remove,
+                };
+            let removal = bucket.keys.edit_version(key.clone(), found.revision(), edit, None);
             removal.await.map(|_| found.is_marker.then(|| id.to_owned()))
         } else if is_conditional {
             let found = read::find(bucket, &wanted.key, None, false).await?;
@@ -175,7 +188,10 @@ pub(super) async fn delete_objects(
     let dto::Delete { objects, quiet } = input.delete;
     // The client gives up after some time, repeats the call elsewhere, and may then put new objects. No delete must come after those.
     let deadline = Instant::now() + call.gateway.catalog.client.deadline();
-    call.bucket(bucket, Need::See).await?;
+    // A policy decides each object by itself.
+    if !call.gateway.catalog.bucket(bucket).await?.settings.has_policy {
+        call.bucket(bucket, Need::See).await?;
+    }
     require!((1..=limits::PAGE).contains(&objects.len()), MalformedXML, "Name 1 to 1,000 objects.");
     let deletes = stream::iter(objects).map(|mut wanted| async move {
         let matching = match wanted.e_tag.take() {

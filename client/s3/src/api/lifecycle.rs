@@ -11,7 +11,8 @@ use time::OffsetDateTime;
 
 use super::tagging;
 use crate::access::{Call, Need};
-use crate::catalog::{S3Bucket, Stored, to_xml};
+use crate::catalog::S3Bucket;
+use crate::configuration::{Stored, to_xml};
 use crate::error::require;
 use crate::{limits, object};
 

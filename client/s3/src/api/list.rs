@@ -381,7 +381,7 @@ pub(super) async fn list_object_versions(
     call: Call,
     input: dto::ListObjectVersionsInput,
 ) -> S3Result<dto::ListObjectVersionsOutput> {
-    let query = query!(call, input, max_keys, Need::ReadVersions);
+    let query = query!(call, input, max_keys, Need::ListVersions);
     let marker = input.key_marker.unwrap_or_default();
     let id = input.version_id_marker.unwrap_or_default();
     let mut page =

@@ -2,7 +2,7 @@
 //!
 //! | key in `s3_state` | content |
 //! |---|---|
-//! | `open/BUCKET/CREATED/KEY\0UPLOAD` | the object's metadata as its own; `:checksum` is `ALGORITHM:TYPE`, and see [`BEGUN_BY_PUBLIC`] |
+//! | `open/BUCKET/CREATED/KEY\0UPLOAD` | the object's metadata as its own; `:checksum` is `ALGORITHM:TYPE`, and see [`BEGUN_BY_PUBLIC`] and [`lock::for_upload`] |
 //! | `part/UPLOAD/NUMBER` | a [`StoredPart`] |
 //!
 //! The records of a bucket with five replicas are in `s3_state_5`, and the ids of such uploads end in `-5`.
@@ -20,8 +20,8 @@ use s3s::{S3Error, S3Result, s3_error};
 
 use super::content::Content;
 use super::list::{Scan, page_size};
-use super::tagging;
 use super::write::{Target, complete_metadata};
+use super::{encryption, lock, tagging};
 use crate::access::{Call, Need};
 use crate::catalog::{Catalog, S3Bucket};
 use crate::checksum::{Algorithm, Checksum, with_checksum};
@@ -141,7 +141,9 @@ impl Upload {
     }
 
     pub(super) async fn of(call: &Call, bucket: &str, key: &str, id: &str) -> S3Result<Upload> {
-        Upload::named(&call.gateway.catalog, &call.bucket(bucket, Need::Write(key)).await?, key, id)
+        let bucket = call.bucket(bucket, Need::Write(key)).await?;
+        encryption::check_headers(call).await?;
+        Upload::named(&call.gateway.catalog, &bucket, key, id)
     }
 
     pub(super) fn open_key(&self) -> Bytes {
@@ -245,6 +247,11 @@ impl Upload {
 
     /// Aborts the native upload, and deletes the records. Returns whether it was open.
     pub(crate) async fn abort(self) -> S3Result<bool> {
+        // This frees the quota in seconds, and not in the holders' next round. A bucket with a quota has no node of an earlier release,
+        // which would remove the parts even if a completion wins.
+        if self.bucket.is_consensus() && self.bucket.settings.quota.is_some() {
+            let _ = self.bucket.keys.discard_parts(&self.key, self.native).await;
+        }
         let was_open = match self.bucket.keys.abort_upload(self.key.to_bytes(), self.native).await {
             Ok(_) => true,
             Err(error) if error.refusal() == Some(&RequestError::NoSuchUpload) => false,
@@ -303,9 +310,11 @@ pub(super) async fn create_multipart_upload(
     call: Call,
     input: dto::CreateMultipartUploadInput,
 ) -> S3Result<dto::CreateMultipartUploadOutput> {
-    let Target { bucket, key, .. } = Target::of(&call, &input.bucket, &input.key).await?;
+    let target = Target::of(&call, &input.bucket, &input.key).await?;
     let tags = tagging::in_header(input.tagging.as_deref());
-    let about = complete_metadata(&call, &object::described(&call.headers)?, &tags)?;
+    let about =
+        complete_metadata(&call, &target, &object::described(&call.headers)?, &tags).await?;
+    let (Target { bucket, key, .. }, about) = (target, lock::for_upload(about));
     let algorithm =
         input.checksum_algorithm.as_ref().map(|it| Algorithm::named(it.as_str())).transpose()?;
     let kind = checksum_type(algorithm, input.checksum_type.as_ref().map(ChecksumType::as_str))?;

@@ -14,13 +14,14 @@ use kvorum_protocol::{Versioning, limits::INLINE_VALUE_BYTES};
 use s3s::dto::{self, StreamingBlob};
 use s3s::{S3Result, s3_error};
 
-use super::{lifecycle, list, tagging};
+use super::{lifecycle, list, lock, tagging};
 use crate::access::{Call, Need};
 use crate::catalog::S3Bucket;
 use crate::checksum::{Checksum, with_checksum};
 use crate::error::{precondition_failed, require, translate};
 use crate::etags::ETags;
 use crate::memory::{self, Reservation};
+use crate::planted::Planted;
 use crate::{Gateway, limits, object};
 
 /// A bucket's name, a key, and perhaps a version id.
@@ -44,7 +45,7 @@ pub(super) async fn read_siblings(bucket: &S3Bucket, get: GetRequest) -> S3Resul
 }
 
 /// The version with this id, or the newest one. It may be a delete marker.
-pub(super) async fn find(
+pub(crate) async fn find(
     bucket: &S3Bucket,
     key: &str,
     id: Option<&str>,
@@ -108,18 +109,24 @@ pub(super) async fn stat(
     existing(call, find(bucket, key, id, false).await?, id)
 }
 
-/// An object that a grant or its own ACL lets the caller read.
+/// An object that a grant, the policy or its own ACL lets the caller read.
 pub(super) async fn readable(
     call: &Call,
     (name, key, id): Address<'_>,
     with_bytes: bool,
 ) -> S3Result<(S3Bucket, KeyVersion)> {
     let bucket = call.gateway.catalog.bucket(name).await?;
-    let is_granted = call.is_granted(name, Need::Read(key));
-    if !is_granted && !call.gateway.options.public_acls {
+    let reads_any_version =
+        id.is_some() && call.allows(&bucket, Need::ReadVersions(key), None).await?;
+    let skips_policy = Planted::SourceUnchecked.is_armed()
+        && call.name.contains("Copy")
+        && call.is_granted(name, Need::Read(key));
+    let is_granted =
+        reads_any_version || skips_policy || call.allows(&bucket, Need::Read(key), None).await?;
+    if !is_granted && !call.honours_acls(&bucket).await? {
         return Err(call.denied());
     }
-    let found = if id.is_none() || call.is_granted(name, Need::ReadVersions(key)) {
+    let found = if id.is_none() || reads_any_version {
         find(&bucket, key, id, with_bytes).await?
     } else {
         // The public may name only the current version.
@@ -130,7 +137,7 @@ pub(super) async fn readable(
     };
     if !is_granted {
         match found.as_ref().filter(|it| !it.is_marker) {
-            Some(found) if found.value.about.tag(object::ACL) == Some("public-read") => {}
+            Some(found) if object::is_public(&found.value) => {}
             Some(_) => return Err(call.denied()),
             None => {
                 // Only a caller who may list the bucket learns that a key is missing.
@@ -331,6 +338,9 @@ macro_rules! describe {
         let Selection { range, checksum, parts_count } = selected?;
         let partial = range.clone().filter(|it| !it.is_empty());
         let range = range.unwrap_or(0..size);
+        if value.about.lock.is_some() {
+            Box::pin(lock::show(&$call, &$bucket, &$input.key, value.about.lock())).await;
+        }
         let expiration = lifecycle::expiration(&$call, &$bucket, &$input.key, value).await;
         let output = dto::$output {
             accept_ranges: Some("bytes".into()),

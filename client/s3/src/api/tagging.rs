@@ -8,7 +8,7 @@ use s3s::{S3Result, dto};
 
 use super::read;
 use crate::access::{Call, Need};
-use crate::catalog::{from_xml, to_xml};
+use crate::configuration::{from_xml, to_xml};
 use crate::error::{conflict, require, translate};
 use crate::limits;
 use crate::object::{self, OBJECT_TAG};

@@ -11,12 +11,13 @@ use s3s::dto;
 use s3s::{S3Error, S3ErrorCode, S3Result, s3_error};
 
 use super::content::{Content, Verified};
-use super::{acl, lifecycle, tagging};
+use super::{acl, encryption, lifecycle, lock, tagging};
 use crate::access::{Call, Need};
 use crate::catalog::S3Bucket;
 use crate::checksum::with_checksum;
 use crate::error::{conflict, custom, precondition_failed, refusal, require, translate};
 use crate::etags::ETags;
+use crate::policy::actions;
 use crate::user_agent::UserAgent;
 use crate::{Gateway, limits, object, xml};
 
@@ -74,6 +75,7 @@ pub(super) enum Payload {
 impl Target {
     pub(super) async fn of(call: &Call, bucket: &str, key: &str) -> S3Result<Target> {
         let bucket = call.bucket(bucket, Need::Write(key)).await?;
+        encryption::check_headers(call).await?;
         let condition = Condition::of(call)?;
         if condition != Condition::default() {
             bucket.require_consensus("A conditional write")?;
@@ -270,11 +272,26 @@ impl Drop for AbortOnDrop {
     }
 }
 
-/// Adds the request's ACL and these tags to an object's metadata, and checks it.
-pub(super) fn complete_metadata(call: &Call, about: &About, tags: &[dto::Tag]) -> S3Result<About> {
+/// Adds the request's ACL and lock and these tags to an object's metadata, and checks it. A policy has an action for each.
+pub(super) async fn complete_metadata(
+    call: &Call,
+    target: &Target,
+    about: &About,
+    tags: &[dto::Tag],
+) -> S3Result<About> {
+    let (bucket, key) = (&target.bucket, object::name(&target.key).expect("it is from a request"));
     let mut tags = tagging::stored(tags)?;
-    tags.extend(acl::tag(acl::requested(call, None)?));
-    object::check(object::with_tags(about, &tags))
+    if !tags.is_empty() {
+        call.require(bucket, Need::Write(key), actions::PUT_TAGGING).await?;
+    }
+    if let Some(public) =
+        acl::tag(acl::unless_blocked(call, bucket, acl::requested(call, None)).await?)
+    {
+        call.require(bucket, Need::Write(key), actions::PUT_ACL).await?;
+        tags.push(public);
+    }
+    let lock = lock::requested(call, bucket, key).await?;
+    object::check(object::with_tags(about, &tags).with_lock(lock))
 }
 
 /// The SDK for Go drops the message of a put's `InvalidRequest`, so Terraform would not say why it cannot lock its state.
@@ -305,7 +322,8 @@ pub(super) async fn put_object(
         progress.url = progress.url.as_ref().map(|bucket| object::url(bucket, &input.key));
     }
     let target = Target::of(&call, &input.bucket, &input.key).await?;
-    let about = complete_metadata(&call, &object::described(&call.headers)?, &tags)?;
+    let about =
+        complete_metadata(&call, &target, &object::described(&call.headers)?, &tags).await?;
     let content = Content::of_body(&call, input.body, input.content_length, None)?;
     let stored = target.store(&call, content, about).await;
     let Stored { value: stored, version_id } = stored.map_err(|error| with_cause(&call, error))?;

@@ -13,6 +13,7 @@ use tokio::time::{Interval, MissedTickBehavior, interval};
 
 use super::order::in_amazons_order;
 use super::{Arrival, Progress};
+use crate::api::encryption;
 use crate::error::without_controls;
 use crate::memory::{attach, too_busy};
 use crate::user_agent::UserAgent;
@@ -63,6 +64,16 @@ pub(super) fn complete(
             // The request may have overridden it.
             response.headers_mut().entry(name).or_insert(value.clone());
         }
+    }
+    let has_object =
+        |call| encryption::is_taken_by(call) || matches!(call, "GetObject" | "HeadObject");
+    if gateway.catalog.is_encrypted()
+        && response.status().is_success()
+        && progress.call.as_deref().is_some_and(has_object)
+    {
+        response
+            .headers_mut()
+            .insert(encryption::HEADER, HeaderValue::from_static(encryption::AES256));
     }
     response.headers_mut().extend(std::mem::take(&mut progress.headers));
     if response.status() == StatusCode::OK && response.headers().contains_key(CONTENT_RANGE) {

@@ -89,11 +89,20 @@ fn document_of(gateway: &Gateway, request: &HttpRequest) -> S3Result<Option<&'st
     let documents: &[(&str, &Element)] = match *request.method() {
         Method::POST if has_key => &[("uploadId", &schema::COMPLETE)],
         Method::POST => &[("delete", &schema::DELETE)],
-        Method::PUT if has_key => &[("acl", &schema::ACL), ("tagging", &schema::TAGGING)],
+        Method::PUT if has_key => &[
+            ("acl", &schema::ACL),
+            ("legal-hold", &schema::LEGAL_HOLD),
+            ("retention", &schema::RETENTION),
+            ("tagging", &schema::TAGGING),
+        ],
         Method::PUT => &[
             ("acl", &schema::ACL),
             ("cors", &schema::CORS),
+            ("encryption", &schema::ENCRYPTION),
             ("lifecycle", &schema::LIFECYCLE),
+            ("object-lock", &schema::OBJECT_LOCK),
+            ("policy", &schema::POLICY),
+            ("publicAccessBlock", &schema::PUBLIC_ACCESS_BLOCK),
             ("tagging", &schema::TAGGING),
             ("versioning", &schema::VERSIONING),
         ],
@@ -148,7 +157,12 @@ async fn rewrite_document(
     let trailers = tracked.lock().trailers.as_ref().and_then(TrailingHeaders::take);
     verifier.finish(trailers.filter(|_| !describes_object))?;
 
-    let document = if bytes.is_empty() { String::new() } else { xml::normalise(&bytes, root)? };
+    let document = match root.name {
+        _ if bytes.is_empty() => String::new(),
+        name if name == schema::POLICY.name => String::from_utf8(bytes)
+            .map_err(|_| s3_error!(MalformedPolicy, "The policy is not UTF-8."))?,
+        _ => xml::normalise(&bytes, root)?,
+    };
     let mut progress = tracked.lock();
     progress.is_read = true;
     // CreateBucket stores its tags as PutBucketTagging does. In the rewritten document, every `<` begins a tag.

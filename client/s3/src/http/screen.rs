@@ -9,11 +9,13 @@ use s3s::{HttpRequest, S3Error, S3Result, s3_error};
 use time::OffsetDateTime;
 
 use super::{chunk_signing, header};
+use crate::api::{encryption, lock};
 use crate::checksum::Checksum;
 use crate::error::require;
 use crate::{limits, local_ms, object};
 
 /// Headers by the beginning of their names after `x-amz-`, each with the values that ask for nothing. The first match counts.
+/// Some calls [take](takes_header) some of them.
 const NOT_IMPLEMENTED: [(&str, &[&str]); 14] = [
     ("server-side-encryption-bucket-key-enabled", &["false"]),
     ("server-side-encryption", &[]),
@@ -435,7 +437,7 @@ pub(super) fn check_call(
             "The header {name} must be a whole number."
         );
     }
-    check_features(headers)
+    check_features(call, headers)
 }
 
 /// The subresource that selects a call ends its name, as `policy` does in DeleteBucketPolicy.
@@ -489,6 +491,12 @@ fn takes_parameter(call: &str, method: &Method, name: &str) -> bool {
         "PutBucketLifecycleConfiguration" | "DeleteBucketLifecycle" => &["lifecycle"],
         "PutBucketTagging" | "DeleteBucketTagging" => &["tagging"],
         "PutBucketVersioning" => &["versioning"],
+        "PutBucketEncryption" | "DeleteBucketEncryption" => &["encryption"],
+        "PutBucketPolicy" | "DeleteBucketPolicy" => &["policy"],
+        "PutPublicAccessBlock" | "DeletePublicAccessBlock" => &["publicAccessBlock"],
+        "PutObjectLockConfiguration" => &["object-lock"],
+        "PutObjectLegalHold" => &["legal-hold", "versionId"],
+        "PutObjectRetention" => &["retention", "versionId"],
         _ => &[],
     };
     is_neutral(name) || known.contains(&name)
@@ -518,8 +526,15 @@ fn check_is_meant(call: &str, query: &Query<'_>, headers: &HeaderMap) -> S3Resul
         );
     }
     // Uploads are exempt, because some tools repeat the headers of the object that they have downloaded.
-    if matches!(call, "DeleteObject" | "DeleteObjectTagging" | "PutObjectTagging" | "PutObjectAcl")
-    {
+    if matches!(
+        call,
+        "DeleteObject"
+            | "DeleteObjectTagging"
+            | "PutObjectTagging"
+            | "PutObjectAcl"
+            | "PutObjectLegalHold"
+            | "PutObjectRetention"
+    ) {
         require!(
             header(headers, VERSION_HEADER)
                 .is_none_or(|id| query.get("versionId").is_some_and(|it| it == id)),
@@ -539,6 +554,11 @@ fn check_is_meant(call: &str, query: &Query<'_>, headers: &HeaderMap) -> S3Resul
             !["cors", "lifecycle", "tagging"].into_iter().any(names_part),
             InvalidArgument,
             "{call} removes all rules or tags. To remove one, put the others."
+        );
+        require!(
+            !["policy", "publicAccessBlock"].into_iter().any(names_part),
+            InvalidArgument,
+            "{call} removes the whole configuration. To remove a part, put the rest."
         );
     }
     if matches!(call, "CopyObject" | "UploadPartCopy") {
@@ -609,7 +629,7 @@ pub(super) fn check_form_headers(headers: &HeaderMap) -> S3Result<()> {
     if let Some(name) = headers.keys().find(|name| names_checksum(name.as_str())) {
         return Err(s3_error!(InvalidArgument, "Send {name} as a field of the form."));
     }
-    check_features(headers)
+    check_features("the headers of a form", headers)
 }
 
 /// `s3s` ignores a form's query, also one that names another call or a condition.
@@ -643,7 +663,7 @@ pub(super) fn check_form_fields(fields: &HeaderMap) -> S3Result<()> {
         NotImplemented,
         "A form's file is not compared with x-amz-content-sha256. Use x-amz-checksum-sha256."
     );
-    check_features(fields)
+    check_features("PostObject", fields)
 }
 
 /// Only the trailers of an aws-chunked body are compared with it.
@@ -661,8 +681,21 @@ fn names_checksum(text: &str) -> bool {
     text.contains("content-md5") || text.contains("x-amz-checksum-")
 }
 
+/// Whether a call checks this header of encryption or Object Lock itself.
+fn takes_header(call: &str, name: &str) -> bool {
+    match name {
+        "x-amz-server-side-encryption-bucket-key-enabled" => false,
+        "x-amz-bucket-object-lock-enabled" => call == "CreateBucket",
+        _ if name.starts_with(encryption::HEADER) => encryption::is_taken_by(call),
+        _ if lock::HEADERS.contains(&name) => {
+            matches!(call, "PutObject" | "PostObject" | "CopyObject" | "CreateMultipartUpload")
+        }
+        _ => false,
+    }
+}
+
 /// Checks headers, or the fields of a form.
-fn check_features(headers: &HeaderMap) -> S3Result<()> {
+fn check_features(call: &str, headers: &HeaderMap) -> S3Result<()> {
     require!(
         header(headers, "x-amz-tagging").is_none_or(is_encoded_text),
         InvalidArgument,
@@ -670,6 +703,10 @@ fn check_features(headers: &HeaderMap) -> S3Result<()> {
     );
     for (name, value) in headers {
         let Some(rest) = name.as_str().strip_prefix("x-amz-") else { continue };
+        if takes_header(call, name.as_str()) {
+            continue;
+        }
+        require!(name != encryption::HEADER, InvalidArgument, "{name} is not valid for {call}.");
         let is_other = |harmless: &[&str]| {
             !harmless.iter().any(|it| it.as_bytes().eq_ignore_ascii_case(value.as_bytes()))
         };

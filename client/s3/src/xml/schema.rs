@@ -137,6 +137,60 @@ pub(crate) const VERSIONING: Element = element(
     Elements(&[(Optional, element("Status", Word)), (Optional, element("MfaDelete", Word))]),
 );
 
+const DEFAULT_RETENTION: Content = Elements(&[
+    (Optional, element("Mode", Word)),
+    (Optional, element("Days", NUMBER)),
+    (Optional, element("Years", NUMBER)),
+]);
+
+pub(crate) const OBJECT_LOCK: Element = element(
+    "ObjectLockConfiguration",
+    Elements(&[
+        (Optional, element("ObjectLockEnabled", Word)),
+        (
+            Optional,
+            element(
+                "Rule",
+                Elements(&[(Optional, element("DefaultRetention", DEFAULT_RETENTION))]),
+            ),
+        ),
+    ]),
+);
+
+pub(crate) const RETENTION: Element = element(
+    "Retention",
+    Elements(&[(Optional, element("Mode", Word)), (Optional, element("RetainUntilDate", Date))]),
+);
+
+pub(crate) const LEGAL_HOLD: Element =
+    element("LegalHold", Elements(&[(One, element("Status", Word))]));
+
+/// It is JSON, and only its checksum is checked here.
+pub(crate) const POLICY: Element = element("Policy", Text);
+
+pub(crate) const PUBLIC_ACCESS_BLOCK: Element = element(
+    "PublicAccessBlockConfiguration",
+    Elements(&[
+        (Optional, element("BlockPublicAcls", Boolean)),
+        (Optional, element("IgnorePublicAcls", Boolean)),
+        (Optional, element("BlockPublicPolicy", Boolean)),
+        (Optional, element("RestrictPublicBuckets", Boolean)),
+    ]),
+);
+
+const DEFAULT_ENCRYPTION: Content =
+    Elements(&[(One, element("SSEAlgorithm", Word)), (Optional, element("KMSMasterKeyID", Word))]);
+
+const ENCRYPTION_RULE: Content = Elements(&[
+    (Optional, element("ApplyServerSideEncryptionByDefault", DEFAULT_ENCRYPTION)),
+    (Optional, element("BucketKeyEnabled", Boolean)),
+]);
+
+pub(crate) const ENCRYPTION: Element = element(
+    "ServerSideEncryptionConfiguration",
+    Elements(&[(One, element("Rule", ENCRYPTION_RULE))]),
+);
+
 const OWNER: Content =
     Elements(&[(Optional, element("ID", Word)), (Optional, element("DisplayName", Text))]);
 
@@ -185,7 +239,9 @@ const PART: Content = Elements(&[
 ]);
 
 /// Names that some SDKs give a root element, each with the usual name.
-pub(super) const ROOT_ALIASES: [(&str, &str); 3] = [
+pub(super) const ROOT_ALIASES: [(&str, &str); 5] = [
+    ("ObjectLockRetention", RETENTION.name),
+    ("ObjectLockLegalHold", LEGAL_HOLD.name),
     ("CompletedMultipartUpload", COMPLETE.name),
     ("MultipartUpload", COMPLETE.name),
     ("BucketLifecycleConfiguration", LIFECYCLE.name),

@@ -29,7 +29,7 @@ export function backoffMs(round: number): number {
 /** Whether this answer to a retry proves that no attempt was or will be applied. Only consensus buckets send it unwrapped. */
 export function settlesRetry(failure: Failure): boolean {
   if (failure.kind === "InvalidArgument") return failure.argument === "NothingToDelete";
-  return ["ConditionFailed", "NoSuchVersion", "TooManyVersions", "NeedsUpload"].includes(failure.kind);
+  return ["ConditionFailed", "NoSuchVersion", "TooManyVersions", "NeedsUpload", "Locked"].includes(failure.kind);
 }
 
 /** Whether a bucket with another merge rule or N might take the request. */

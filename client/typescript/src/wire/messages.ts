@@ -146,18 +146,24 @@ export function encodeOptions(message: Options): unknown[] {
 export interface About {
   writtenMs: bigint | null;
   description: Description | null;
+  lock: Lock | null;
 }
 
 export function encodeAbout(message: About): unknown[] {
   return [
     message.writtenMs === null ? null : write.u64(message.writtenMs),
     message.description === null ? null : encodeDescription(message.description),
+    message.lock === null ? null : encodeLock(message.lock),
   ];
 }
 
 export function decodeAbout(raw: unknown): About {
   const fields = read.array(raw);
-  return { writtenMs: read.optional(fields[0], read.u64), description: read.optional(fields[1], decodeDescription) };
+  return {
+    writtenMs: read.optional(fields[0], read.u64),
+    description: read.optional(fields[1], decodeDescription),
+    lock: read.optional(fields[2], decodeLock),
+  };
 }
 
 export interface Description {
@@ -186,6 +192,46 @@ export function encodeTag(message: Tag): unknown[] {
 export function decodeTag(raw: unknown): Tag {
   const fields = read.array(raw);
   return { name: read.text(fields[0]), value: read.text(fields[1]) };
+}
+
+export interface Lock {
+  retention: Retention | null;
+  hold: boolean;
+}
+
+export function encodeLock(message: Lock): unknown[] {
+  return [message.retention === null ? null : encodeRetention(message.retention), message.hold];
+}
+
+export function decodeLock(raw: unknown): Lock {
+  const fields = read.array(raw);
+  return { retention: read.optional(fields[0], decodeRetention), hold: read.bool(fields[1]) };
+}
+
+export interface Retention {
+  mode: RetentionMode;
+  untilMs: bigint;
+}
+
+export function encodeRetention(message: Retention): unknown[] {
+  return [encodeRetentionMode(message.mode), write.u64(message.untilMs)];
+}
+
+export function decodeRetention(raw: unknown): Retention {
+  const fields = read.array(raw);
+  return { mode: decodeRetentionMode(fields[0]), untilMs: read.u64(fields[1]) };
+}
+
+export const RetentionModeTags = { Governance: 1, Compliance: 2 } as const;
+
+export type RetentionMode = keyof typeof RetentionModeTags;
+
+export function encodeRetentionMode(message: RetentionMode): unknown[] {
+  return [RetentionModeTags[message]];
+}
+
+export function decodeRetentionMode(raw: unknown): RetentionMode {
+  return read.name(raw, RetentionModeTags);
 }
 
 export interface Get {
@@ -366,6 +412,9 @@ export interface Settings {
   state: State | null;
   revision: Revision | null;
   inlineBytes: number | null;
+  lock: BucketLock | null;
+  hasPolicy: boolean;
+  quota: Quota | null;
 }
 
 export function encodeSettings(message: Settings): unknown[] {
@@ -378,6 +427,9 @@ export function encodeSettings(message: Settings): unknown[] {
     message.state === null ? null : encodeState(message.state),
     message.revision === null ? null : encodeRevision(message.revision),
     message.inlineBytes,
+    message.lock === null ? null : encodeBucketLock(message.lock),
+    message.hasPolicy,
+    message.quota === null ? null : encodeQuota(message.quota),
   ];
 }
 
@@ -392,6 +444,9 @@ export function decodeSettings(raw: unknown): Settings {
     state: read.optional(fields[5], decodeState),
     revision: read.optional(fields[6], decodeRevision),
     inlineBytes: read.optional(fields[7], read.u32),
+    lock: read.optional(fields[8], decodeBucketLock),
+    hasPolicy: read.bool(read.orDefault(fields[9], false)),
+    quota: read.optional(fields[10], decodeQuota),
   };
 }
 
@@ -448,6 +503,47 @@ export function encodeRevision(message: Revision): unknown[] {
 export function decodeRevision(raw: unknown): Revision {
   const fields = read.array(raw);
   return { catalog: read.u32(fields[0]), generation: read.u64(fields[1]), number: read.u64(fields[2]), isClosed: read.bool(fields[3]) };
+}
+
+export interface BucketLock {
+  defaultRetention: DefaultRetention | null;
+}
+
+export function encodeBucketLock(message: BucketLock): unknown[] {
+  return [message.defaultRetention === null ? null : encodeDefaultRetention(message.defaultRetention)];
+}
+
+export function decodeBucketLock(raw: unknown): BucketLock {
+  const fields = read.array(raw);
+  return { defaultRetention: read.optional(fields[0], decodeDefaultRetention) };
+}
+
+export interface DefaultRetention {
+  mode: RetentionMode;
+  durationMs: bigint;
+}
+
+export function encodeDefaultRetention(message: DefaultRetention): unknown[] {
+  return [encodeRetentionMode(message.mode), write.u64(message.durationMs)];
+}
+
+export function decodeDefaultRetention(raw: unknown): DefaultRetention {
+  const fields = read.array(raw);
+  return { mode: decodeRetentionMode(fields[0]), durationMs: read.u64(fields[1]) };
+}
+
+export interface Quota {
+  bytes: bigint | null;
+  versions: bigint | null;
+}
+
+export function encodeQuota(message: Quota): unknown[] {
+  return [message.bytes === null ? null : write.u64(message.bytes), message.versions === null ? null : write.u64(message.versions)];
+}
+
+export function decodeQuota(raw: unknown): Quota {
+  const fields = read.array(raw);
+  return { bytes: read.optional(fields[0], read.u64), versions: read.optional(fields[1], read.u64) };
 }
 
 export interface BucketRequest {
@@ -688,12 +784,18 @@ export function encodeEditVersion(message: EditVersion): unknown[] {
 
 export type VersionEdit =
   | { kind: "Remove" }
-  | { kind: "Retag"; prefix: string; tags: Tag[] };
+  | { kind: "Retag"; prefix: string; tags: Tag[] }
+  | { kind: "Retain"; retention: Retention | null; bypass: boolean }
+  | { kind: "Hold"; hold: boolean }
+  | { kind: "RemoveBypassing" };
 
 export function encodeVersionEdit(message: VersionEdit): unknown[] {
   switch (message.kind) {
     case "Remove": return [1];
     case "Retag": return [2, message.prefix, message.tags.map(encodeTag)];
+    case "Retain": return [3, message.retention === null ? null : encodeRetention(message.retention), message.bypass];
+    case "Hold": return [4, message.hold];
+    case "RemoveBypassing": return [5];
   }
 }
 
@@ -838,6 +940,8 @@ export const FailureTags = {
   TooManyVersions: 38,
   NeedsUpload: 39,
   BucketChanged: 45,
+  Locked: 46,
+  QuotaExceeded: 47,
 } as const;
 
 export type Failure =
@@ -881,6 +985,8 @@ export type Failure =
   | { kind: "TooManyVersions" }
   | { kind: "NeedsUpload" }
   | { kind: "BucketChanged" }
+  | { kind: "Locked" }
+  | { kind: "QuotaExceeded"; what: QuotaKind; limit: bigint }
   | { kind: "Unknown"; tag: number };
 
 export function decodeFailure(raw: unknown): Failure {
@@ -943,6 +1049,8 @@ export function decodeFailure(raw: unknown): Failure {
     case 38: return { kind: "TooManyVersions" };
     case 39: return { kind: "NeedsUpload" };
     case 45: return { kind: "BucketChanged" };
+    case 46: return { kind: "Locked" };
+    case 47: return { kind: "QuotaExceeded", what: decodeQuotaKind(fields[1]), limit: read.u64(fields[2]) };
     default: return { kind: "Unknown", tag };
   }
 }
@@ -1022,6 +1130,11 @@ export const ArgumentTags = {
   TokenTime: 35,
   S3State: 36,
   InlineBytes: 37,
+  NoObjectLock: 38,
+  ObjectLock: 39,
+  Retention: 40,
+  LockedExpiry: 41,
+  UnfinishedUpgrade: 42,
 } as const;
 
 export type Argument = keyof typeof ArgumentTags | number;
@@ -1085,6 +1198,7 @@ export type ChangeRefusal =
   | { kind: "TooFewOwners"; bucket: string; needed: number }
   | { kind: "LostOwner"; node: string }
   | { kind: "NobodyLeft" }
+  | { kind: "NotEncrypted"; node: string }
   | { kind: "Unknown"; tag: number };
 
 export function decodeChangeRefusal(raw: unknown): ChangeRefusal {
@@ -1101,8 +1215,17 @@ export function decodeChangeRefusal(raw: unknown): ChangeRefusal {
     case 8: return { kind: "TooFewOwners", bucket: read.text(fields[1]), needed: read.u8(fields[2]) };
     case 9: return { kind: "LostOwner", node: read.text(fields[1]) };
     case 10: return { kind: "NobodyLeft" };
+    case 11: return { kind: "NotEncrypted", node: read.text(fields[1]) };
     default: return { kind: "Unknown", tag };
   }
+}
+
+export const QuotaKindTags = { Bytes: 1, Versions: 2 } as const;
+
+export type QuotaKind = keyof typeof QuotaKindTags | number;
+
+export function decodeQuotaKind(raw: unknown): QuotaKind {
+  return read.nameOrTag(raw, QuotaKindTags);
 }
 
 export type Response =

@@ -110,7 +110,8 @@ impl Reconstruct {
             let (key, upload, number) = (self.key.clone(), self.upload, self.number);
             let head = FragmentHead { key, upload, part, number, partition, coding, index };
             let bytes = fragments[usize::from(index)].clone();
-            let write = FragmentWrite { head, piece, piece_length, piece_hash, bytes };
+            let write =
+                FragmentWrite { head, piece, piece_length, piece_hash, bytes, is_repair: true };
             turn.ask(node, self.number_of((index, node)), BulkMessage::Write(write));
         }
         if self.moves.is_empty() {

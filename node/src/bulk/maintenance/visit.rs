@@ -271,6 +271,18 @@ impl VisitUpload {
         Progress::Waiting
     }
 
+    fn count_upload_bytes(&self, turn: &mut Turn<'_>, verdict: &Verdict) {
+        match (verdict, &self.key) {
+            (Verdict::Value { .. }, _) => turn.holder.note_finished(self.visit.upload),
+            (Verdict::Open, Some(key)) if turn.holder.upload_bytes_mut().counts(&key.bucket) => {
+                for held in self.held.values() {
+                    turn.holder.note_open(self.visit.upload, &key.bucket, &held.part);
+                }
+            }
+            _ => {}
+        }
+    }
+
     fn need_all(&mut self, need: Need) {
         self.held.values_mut().for_each(|held| held.need = need);
     }
@@ -600,6 +612,7 @@ impl Task for VisitUpload {
         self.is_value = matches!(verdict, Verdict::Value { .. });
         self.is_ending = matches!(verdict, Verdict::Ending);
         self.is_corrupt = matches!(verdict, Verdict::Corrupt);
+        self.count_upload_bytes(turn, &verdict);
         if self.is_ending && Planted::DropsWhileEnding.is_armed(turn.options.planted) {
             return self.on_verdict(turn, Verdict::Replaced);
         }

@@ -2,6 +2,9 @@
 //!
 //! An abort alone frees nothing at once, because a finish may be in flight. Only the client knows that it has sent none. A holder that
 //! misses the message removes its fragments once the owners have forgotten the upload.
+//!
+//! In a `consensus` bucket, the abort itself decides against any finish. There the holders only visit the upload soon, so that no other
+//! client can empty a value that is about to be acknowledged, and perhaps locked.
 
 use kvorum_protocol::message::{Nothing, RequestError, Response};
 use kvorum_protocol::{Actor, RecordKey};
@@ -27,8 +30,11 @@ impl Task for Discard {
             return turn.fail(RequestError::NoSuchUpload);
         }
         let upload = UploadName { key: self.key.key_hash(), upload: self.upload };
+        let awaits_abort = turn.view.is_consensus(&self.key.bucket)
+            && !Planted::DiscardsDuringFinish.is_armed(turn.options.planted);
+        let notice = if awaits_abort { BulkMessage::Replaced } else { BulkMessage::Discard };
         for node in turn.reachable() {
-            turn.notify(node, BulkMessage::Discard(upload));
+            turn.notify(node, notice(upload));
         }
         turn.answer(Response::Done(Nothing {}))
     }

@@ -25,6 +25,7 @@ use crate::bulk::tolerance::{Policy, holdings, left};
 use crate::engine::planted::Planted;
 
 /// The operation to perform on the parts.
+#[expect(clippy::large_enum_variant, reason = "each task has one")]
 pub(crate) enum Wanted {
     /// Link another upload's parts into this one, then continue as [`Wanted::Durable`].
     Take(UploadName),
@@ -163,6 +164,11 @@ impl FindParts {
                 }
                 if finish.parts.iter().any(|part| !self.full.contains(&part.id)) {
                     turn.doubt(self.upload, None);
+                }
+                if turn.holder.upload_bytes_mut().counts(&self.key.bucket) {
+                    for node in turn.reachable() {
+                        turn.notify(node, BulkMessage::Finishing(self.upload));
+                    }
                 }
                 // The engine gets only the time that the surveys have left.
                 let left_ms = self.deadline_ns.saturating_sub(turn.now.mono_ns) / NS_PER_MS;

@@ -5,7 +5,9 @@
 use std::sync::{Arc, LazyLock};
 
 pub(crate) use kvorum_antientropy::walk::ClassPartition;
-use kvorum_protocol::message::{BucketSettings, Features, MergeRule, Request, RequestError};
+use kvorum_protocol::message::{
+    ArgumentKind, BucketSettings, Features, MergeRule, Request, RequestError,
+};
 use kvorum_protocol::{BucketName, ContextKeys, Key, RecordKey};
 use kvorum_ring::{ClassId, KeyHash, Layout, NodeId, PartitionId, Preference, Weight, Zone};
 
@@ -265,6 +267,17 @@ impl ClusterView {
         let is_old = |member: &&MemberView| !member.features.contains(features);
         let old = self.members.iter().find(is_old);
         old.map_or(Ok(()), |old| Err(RequestError::OldNode { node: old.name.clone() }))
+    }
+
+    /// Fails unless every member enforces locks, quotas and encryption, and no earlier release can return. The catalog shuts those out.
+    pub(crate) fn check_protects(&self) -> Result<(), RequestError> {
+        self.knows(Features::PROTECT)?;
+        match self.uses_gossip() {
+            true => {
+                Err(RequestError::InvalidArgument { argument: ArgumentKind::UnfinishedUpgrade })
+            }
+            false => Ok(()),
+        }
     }
 
     /// The partition and owners of a key. Fails if the bucket does not exist.

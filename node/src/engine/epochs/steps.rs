@@ -42,6 +42,10 @@ impl RequestContext<'_> {
             ChangeStep::StartCatalog => {
                 return Ok(Box::new(StartCatalog::new(Some(order), deadline_ns)));
             }
+            ChangeStep::RequireEncryption => {
+                self.view.check_protects()?;
+                self.requiring_encryption()
+            }
             ChangeStep::AllowConsensus => {
                 let epoch = &self.view.epoch;
                 Ok(epoch.consensus.is_none().then(|| Epoch { consensus: Some(0), ..epoch.next() }))
@@ -54,6 +58,16 @@ impl RequestContext<'_> {
         self.view.with_epoch(wanted.clone()).knows(Features::EPOCHS | machines | consensus)?;
         let wanted = Decree { epoch: Some(wanted), catalog: None };
         Ok(Box::new(Proposal::new(&self.view.epoch, wanted, Some(order), deadline_ns)))
+    }
+
+    fn requiring_encryption(&self) -> Asked {
+        let epoch = &self.view.epoch;
+        let mut members = self.view.members.iter();
+        match members.find(|member| !member.features.contains(Features::ENCRYPTED_DISKS)) {
+            _ if epoch.requires_encryption => Ok(None),
+            Some(member) => Err(ChangeRefusal::NotEncrypted { node: member.name.clone() }),
+            None => Ok(Some(Epoch { requires_encryption: true, ..epoch.next() })),
+        }
     }
 
     fn moving(&self, body: &[u8]) -> Asked {

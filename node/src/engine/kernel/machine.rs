@@ -44,6 +44,7 @@ use crate::engine::sync::anti_entropy::AntiEntropy;
 use crate::engine::sync::corruption_repair::DamagedRecords;
 use crate::engine::sync::rebalance::Rebalancing;
 use crate::engine::sync::rebuild::Rebuild;
+use crate::engine::usage::Usages;
 use crate::limits;
 use crate::peer_message::{PeerFrame, PeerMessage};
 
@@ -249,6 +250,7 @@ pub(crate) struct Turn<'a> {
     pub(crate) undecided: Guarded<'a, Undecided>,
     pub(crate) archive_gc: Guarded<'a, ArchiveGc>,
     pub(crate) write_queues: Guarded<'a, WriteQueues>,
+    pub(crate) usages: Guarded<'a, Usages>,
     pub(crate) events: Guarded<'a, Events>,
     pub(crate) effects: Guarded<'a, VecDeque<Effect>>,
     pub(crate) response: Option<Response>,

@@ -128,6 +128,8 @@ impl Consensus {
             about,
             versioning,
             upload_ttl_ms,
+            passed_ms: 0,
+            marks_absent: true,
             is_retry,
             may_be_applied,
         });
@@ -140,6 +142,17 @@ impl Consensus {
             Some(Change::Finish(finish)) => finish.expires_at_ms.is_some(),
             _ => false,
         }
+    }
+
+    /// Whether the write starts a retention, or must know whether one has ended.
+    fn involves_retention(&self, turn: &Turn<'_>) -> bool {
+        let Some(write) = &self.paxos.write else { return false };
+        let has_object_lock = || {
+            let settings = turn.view.buckets.get(&self.paxos.place.key.bucket);
+            settings.is_some_and(|settings| settings.lock.is_some())
+        };
+        write.about.lock().retention.is_some()
+            || matches!(write.change, Change::Edit(..)) && has_object_lock()
     }
 
     /// Whether the write may have been applied since this node received it.
@@ -470,6 +483,7 @@ fn revision_of(decision: Decision, wall_ms: u64) -> Result<u64, RequestError> {
         Decision::NeedsArchive => unreachable!("the write is repeated"),
         Decision::NoSuchVersion => RequestError::NoSuchVersion,
         Decision::InvalidTags => invalid(ArgumentKind::About),
+        Decision::Locked => RequestError::Locked,
         Decision::TooManyUploads => {
             let limit = bounds::CONSENSUS_UPLOADS as u64;
             RequestError::TooLarge { what: LimitKind::Record, size: limit + 1, limit }
@@ -497,8 +511,17 @@ impl Machine for Consensus {
             write.archived = Some(Vec::new());
         }
         self.untried.retain(|node| !self.is_forwarded || *node == turn.me);
-        if self.sets_expiry() && turn.clocks.is_unconfirmed() {
-            // This node's clock may be slow, and a lease would then end early. So another owner computes the expiry time.
+        if let Some(write) =
+            self.paxos.write.as_mut().filter(|it| it.change == Change::Delete && !it.is_copy)
+        {
+            write.marks_absent = !turn.usages.is_full(turn.view, &self.paxos.place.key.bucket);
+        }
+        let needs_clocks = self.involves_retention(turn)
+            && !Planted::RetentionByKnownClocks.is_armed(turn.planted);
+        if self.sets_expiry() && turn.clocks.is_unconfirmed()
+            || needs_clocks && !turn.clocks.is_settled()
+        {
+            // This node's clock may be slow, and a lease or a retention would then end early. So another owner computes the time.
             self.untried.retain(|node| *node != turn.me);
             self.error = Some(unavailable(turn.me, OwnerCause::ClockSkew));
         }

@@ -103,7 +103,7 @@ pub(crate) fn stored(
         }),
         _ => State::of(set)?.zip(set.versions().last()).map(|(state, (dot, _))| {
             let value = state.encode();
-            let about = About { written_ms: set.written_ms(), description: None };
+            let about = About { written_ms: set.written_ms(), ..About::default() };
             GetValue { about, ..GetValue::new(*dot, value) }
         }),
     };

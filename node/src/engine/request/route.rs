@@ -45,6 +45,7 @@ use crate::engine::request::session::KeySession;
 use crate::engine::request::why::Why;
 use crate::engine::sync::repair::RepairKey;
 use crate::engine::sync::repair::partition::{RepairPartition, RepairRange};
+use crate::engine::usage::Collect;
 use crate::limits;
 
 /// An incoming request with its forwarding state.
@@ -149,20 +150,33 @@ impl RequestContext<'_> {
                 return Ok(Box::new(Batch::of_gets(batch, deadline_ns)));
             }
             Request::Repair(repair) => return self.repair(repair, hops, deadline_ns),
+            other => return self.admit_administrative(other, deadline_ns),
+        };
+        self.route(task, request, hops, deadline_ns)
+    }
+
+    fn admit_administrative(
+        &self,
+        request: Request,
+        deadline_ns: u64,
+    ) -> Result<Box<dyn Machine>, RequestError> {
+        match request {
             Request::Why(ref why) => {
                 let place = self.view.place(&why.bucket, &why.key)?;
                 let holders = self.view.holders(place.key.class, place.key.partition);
-                return Ok(Box::new(Why::new(request, place, holders, deadline_ns)));
+                Ok(Box::new(Why::new(request, place, holders, deadline_ns)))
             }
             Request::Cluster(ask) => {
                 self.check_can_adopt_epoch()?;
-                return Ok(Box::new(Status::new(ask, deadline_ns)));
+                Ok(Box::new(Status::new(ask, deadline_ns)))
             }
-            Request::Change(order) => return self.order(order, deadline_ns),
+            Request::Change(order) => self.order(order, deadline_ns),
+            Request::Usage(ask) => {
+                Ok(Box::new(Collect::for_client(self.view, ask.bucket, deadline_ns)?))
+            }
             // The runtime handles the other administrative requests.
-            _ => return Err(invalid(ArgumentKind::UnknownRequest)),
-        };
-        self.route(task, request, hops, deadline_ns)
+            _ => Err(invalid(ArgumentKind::UnknownRequest)),
+        }
     }
 
     /// Chooses the coordinator. An owner coordinates even if it is not first in the preference list: forwarding would add a hop, and would
@@ -308,7 +322,8 @@ impl RequestContext<'_> {
                 return Err(invalid(ArgumentKind::Rule));
             }
         };
-        let about = self.about(&put.about)?;
+        let about =
+            self.locked(settings, self.about(&put.about)?, (&put.replaces, expires_at_ms))?;
         let write = self.check_write(place, &put.replaces, change, &put.options)?;
         Ok(Write { about, ..write })
     }
@@ -371,7 +386,8 @@ impl RequestContext<'_> {
         let expires_at_ms = self.expires_at_ms(settings, expiry, &finish.options)?;
         let (upload, manifest) = (finish.upload, Manifest { parts: finish.parts.clone() });
         let change = Change::Finish(Box::new(Finish { upload, manifest, expires_at_ms }));
-        let mut about = self.about(&finish.about)?;
+        let about = self.about(&finish.about)?;
+        let mut about = self.locked(settings, about, (&finish.replaces, expires_at_ms))?;
         if settings.rule != MergeRule::Consensus {
             // By default, the write time is the start of the upload, which the record already has.
             about.written_ms = finish.about.written_ms;
@@ -402,6 +418,7 @@ impl RequestContext<'_> {
 
     fn check_edit(&self, edit: &EditVersion) -> Result<Write, RequestError> {
         let place = self.versioned_place(&edit.bucket, &edit.key)?;
+        self.check_lock_edit(self.view.bucket(&edit.bucket)?, &edit.edit)?;
         let change = Change::Edit(edit.revision, Box::new(edit.edit.clone()));
         let replaces =
             edit.condition.map_or(Replaces::Latest, |revision| Replaces::Revision { revision });
@@ -420,6 +437,9 @@ impl RequestContext<'_> {
             return Err(invalid(ArgumentKind::Rule));
         }
         let change = Change::Operation(Box::new(update.change.clone()));
+        if update.about.lock.is_some() {
+            return Err(invalid(ArgumentKind::NoObjectLock));
+        }
         let about = self.about(&update.about)?;
         let replaces = match update.replaces.clone() {
             None => Replaces::Latest,

@@ -6,10 +6,12 @@ use std::cmp::Reverse;
 
 use kvorum_protocol::access::S3Role;
 use kvorum_protocol::message::{
-    BatchPut, BucketSet, ChangeStep, EditVersion, FinishUpload, HintsAsk, Put, PutItem, TasksAsk,
-    TokenCreate,
+    BatchPut, BucketSet, ChangeStep, EditVersion, FinishUpload, HintsAsk, Put, PutItem, Quota,
+    TasksAsk, TokenCreate,
 };
-use kvorum_protocol::{ACL_TAG, BucketName, Context, Key, Replaces, Request, VersionEdit};
+use kvorum_protocol::{
+    ACL_TAG, BucketName, Context, DefaultRetention, Key, Replaces, Request, Retention, VersionEdit,
+};
 use kvorum_ring::NodeId;
 use webpki::BorrowedCertRevocationList;
 
@@ -36,6 +38,7 @@ impl Action {
     pub(super) fn of(request: &Request) -> Action {
         let bucket = match request.bare() {
             Request::BucketCreate(set) | Request::BucketSet(set) => Some(&set.bucket.name),
+            Request::QuotaSet(set) => Some(&set.name),
             Request::BucketDelete(it) | Request::BucketShow(it) => Some(&it.name),
             other => other.bucket(),
         };
@@ -70,6 +73,7 @@ fn shortened(mut text: String, bytes: usize) -> String {
 pub(super) fn audited(request: &Request) -> Option<Action> {
     let detail = match request {
         Request::BucketCreate(set) | Request::BucketSet(set) => bucket_settings(set),
+        Request::QuotaSet(set) => quota_limits(set.quota),
         Request::TokenCreate(create) => new_token(create),
         Request::TokenRevoke(revoke) => format!("token {}", revoke.id),
         Request::Change(change) => layout_change(&change.step),
@@ -114,6 +118,7 @@ pub(super) fn audited(request: &Request) -> Option<Action> {
         Request::Topology(_) | Request::Status(_) | Request::Diag(_) | Request::Cluster(_) => {
             return None;
         }
+        Request::Usage(_) => return None,
         Request::Why(_) | Request::AtRisk(_) | Request::Tombstones(_) | Request::LocatePart(_) => {
             return None;
         }
@@ -162,14 +167,28 @@ fn pause_or_resume(paused: bool) -> &'static str {
 }
 
 fn version_edit(request: &Request, edit: &EditVersion) -> Option<Action> {
-    let action = Action::detailed(request, format!("revision {}", edit.revision));
-    match &edit.edit {
-        VersionEdit::Remove => Some(Action { name: "remove version", ..action }),
-        VersionEdit::Retag { tags, .. } if tags.iter().any(|tag| tag.name == ACL_TAG) => {
-            Some(Action { name: "set acl", ..action })
+    let mut detail = format!("revision {}", edit.revision);
+    let name = match &edit.edit {
+        VersionEdit::Remove | VersionEdit::RemoveBypassing => "remove version",
+        VersionEdit::Retag { tags, .. } if tags.iter().any(|tag| tag.name == ACL_TAG) => "set acl",
+        VersionEdit::Retag { .. } => return None,
+        VersionEdit::Retain { retention: None, .. } => "remove retention",
+        VersionEdit::Retain { retention: Some(Retention { mode, until_ms }), .. } => {
+            detail += &format!(", {mode} until_ms {until_ms}");
+            "set retention"
         }
-        VersionEdit::Retag { .. } => None,
+        VersionEdit::Hold { hold: true } => "place legal hold",
+        VersionEdit::Hold { hold: false } => "lift legal hold",
+    };
+    if edit.edit.bypasses_governance() {
+        detail += ", bypassing governance";
     }
+    Some(Action { name, ..Action::detailed(request, detail) })
+}
+
+fn quota_limits(quota: Quota) -> String {
+    let text = |limit: Option<u64>| limit.map_or("unlimited".to_owned(), |it| it.to_string());
+    format!("bytes {}, versions {}", text(quota.bytes), text(quota.versions))
 }
 
 fn bucket_settings(set: &BucketSet) -> String {
@@ -189,6 +208,12 @@ fn bucket_settings(set: &BucketSet) -> String {
     }
     if let Some(state) = settings.state {
         text += &format!(", versioning {:?}", state.versioning).to_lowercase();
+    }
+    if let Some(lock) = settings.lock {
+        text += ", object lock";
+        if let Some(DefaultRetention { mode, duration_ms }) = lock.default_retention {
+            text += &format!(", default retention {mode} for {duration_ms} ms");
+        }
     }
     text
 }
@@ -237,6 +262,7 @@ fn layout_change(step: &ChangeStep) -> String {
         }
         ChangeStep::AddClass { n } => format!("add replication factor {n}"),
         ChangeStep::AllowConsensus => "allow consensus buckets".to_owned(),
+        ChangeStep::RequireEncryption => "require encryption".to_owned(),
         ChangeStep::StartCatalog => "start the catalog".to_owned(),
     }
 }

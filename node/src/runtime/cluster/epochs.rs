@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use kvorum_protocol::message::Features;
+use kvorum_protocol::message::{DiskEncryption, Features};
 use kvorum_ring::NodeId;
 
 use crate::access::AccessTokens;
@@ -37,7 +37,9 @@ impl Cluster {
             | Features::MACHINES
             | Features::CONSENSUS
             | Features::OBJECTS
-            | Features::CATALOG)
+            | Features::CATALOG
+            | Features::PROTECT
+            | Features::ENCRYPTED_DISKS)
             .0
             & !features.0;
         if self.lacking_features.insert(peer, lacking).unwrap_or(0) != lacking {
@@ -73,6 +75,10 @@ impl Cluster {
         let mut listed: Vec<&MemberView> = self.view.members.iter().chain(named).collect();
         listed.sort_by_key(|member| member.id);
         listed.into_iter()
+    }
+
+    pub(crate) fn encryption(&self) -> Option<DiskEncryption> {
+        self.config.store.encryption
     }
 
     pub(crate) fn own_name(&self) -> String {

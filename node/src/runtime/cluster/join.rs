@@ -15,6 +15,9 @@ impl Cluster {
         if !self.config_check.serves() {
             return Answer::NotNow;
         }
+        if !guest.features.contains(self.view.epoch.required_features()) {
+            return Answer::NotEncrypted;
+        }
         if !self.view.members.iter().any(|member| member.id == guest.id) {
             if self.listed().any(|member| member.name == guest.name) {
                 return Answer::NameTaken;

@@ -1,12 +1,14 @@
 //! A snapshot of a node's state, from which status replies and metrics are built.
 
 use std::rc::Rc;
+use std::sync::Arc;
 
 use kvorum_protocol::message::{CatalogStatus, CorruptKey, LongHistory, NodeStatus, TaskKind};
 use kvorum_ring::NodeId;
 use kvorum_store::{ShardStats, TargetHints};
 
-use crate::engine::{EngineStats, PeerStats, TaskFigures};
+use crate::catalog::BucketTable;
+use crate::engine::{EngineStats, PeerStats, TaskFigures, UsageTable};
 use crate::readiness::Quorums;
 use crate::runtime::admission::AdmissionStats;
 use crate::runtime::metrics::{LargeValues, Meters, ProcessUse};
@@ -72,6 +74,8 @@ pub(crate) struct Snapshot {
     pub(crate) peers: Vec<PeerState>,
     pub(crate) engine: EngineStats,
     pub(crate) catalog: CatalogStatus,
+    /// The usage of all buckets if this node collects it, and their settings.
+    pub(crate) usage: (Option<Arc<UsageTable>>, Arc<BucketTable>),
     pub(crate) store: ShardStats,
     /// The first of the store's records in doubt.
     pub(crate) corrupt_keys: Vec<CorruptKey>,
@@ -129,20 +133,9 @@ impl Snapshot {
         hinted.map_or((0, 0), |hinted| (hinted.keys as u64, hinted.oldest_ms))
     }
 
-    /// Node 1 of four, with all three peers up.
     #[cfg(test)]
-    pub(crate) fn sample() -> Snapshot {
-        let peer = |node| PeerState {
-            node: NodeId(node),
-            up: true,
-            alive: true,
-            may_lack: false,
-            rtt_us: Some(100),
-            answers: PeerStats::default(),
-            dropped: 0,
-            traffic: Traffic::default(),
-        };
-        let node = NodeStatus {
+    fn sample_node() -> NodeStatus {
+        NodeStatus {
             node: NodeId(1),
             name: String::new(),
             version: "0".to_owned(),
@@ -165,9 +158,24 @@ impl Snapshot {
             disk_fault: None,
             certificate_errors: None,
             store: 0,
+        }
+    }
+
+    /// Node 1 of four, with all three peers up.
+    #[cfg(test)]
+    pub(crate) fn sample() -> Snapshot {
+        let peer = |node| PeerState {
+            node: NodeId(node),
+            up: true,
+            alive: true,
+            may_lack: false,
+            rtt_us: Some(100),
+            answers: PeerStats::default(),
+            dropped: 0,
+            traffic: Traffic::default(),
         };
         Snapshot {
-            node,
+            node: Snapshot::sample_node(),
             time_ms: None,
             peers: (2..=4).map(peer).collect(),
             engine: EngineStats::default(),
@@ -187,10 +195,13 @@ impl Snapshot {
             detection: Detection::default(),
             partitions: PartitionCounts { all: 64, ..PartitionCounts::default() },
             quorums: Quorums { reached: 64, partitions: 64 },
+            usage: (None, Default::default()),
             catalog: CatalogStatus {
                 state: kvorum_protocol::message::CatalogState::Active,
                 revision: 1,
                 conflicts: Vec::new(),
+                requires_encryption: false,
+                encryption: None,
             },
             corrupt_keys: Vec::new(),
             long_histories: Vec::new(),

@@ -24,7 +24,7 @@ const NOW_MS: u64 = 1_750_000_000_000;
 /// The new address of a node that has moved.
 const MOVED: &str = "10.9.9.9:1";
 
-fn config(me: u128) -> Config {
+pub(crate) fn config(me: u128) -> Config {
     let at = |port: u16| ([127, 0, 0, 1], port).into();
     let member = |number: u128| MemberConfig {
         id: NodeId(number),

@@ -3,7 +3,6 @@
 use std::sync::Arc;
 
 use kvorum_gossip::{FactKey, FactKind, FactSet, Facts, MemberFact};
-use kvorum_protocol::message::Features;
 use kvorum_protocol::{BucketName, BucketSettings, ContextKeys};
 
 use crate::config::{Config, MemberConfig};
@@ -15,7 +14,7 @@ use crate::runtime::cluster::{catalog, tokens};
 /// This node's member entry. Unlike an entry that a peer derives, it lists the supported features.
 pub(crate) fn own_member(config: &Config) -> MemberFact {
     let mut member = member_metadata(config.me());
-    member.features = Features::KNOWN;
+    member.features = config.features();
     member
 }
 

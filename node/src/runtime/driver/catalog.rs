@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use kvorum_protocol::message::{ArgumentKind, Features, MergeRule};
-use kvorum_protocol::{Request, RequestError, Response};
+use kvorum_protocol::message::{ArgumentKind, CatalogList, Features, MergeRule};
+use kvorum_protocol::{BucketSettings, Request, RequestError, Response};
 use tokio::sync::oneshot;
 
 use crate::catalog::{Catalog, Change, Update};
@@ -72,6 +72,17 @@ impl Driver {
         {
             return Err(RequestError::OldNode { node: "S3 gateway".to_owned() });
         }
+        // Such a gateway would ignore a policy, and the lock of a multipart upload.
+        let is_of_gateway = matches!(
+            request,
+            Request::GatewayTokens(_) | Request::LocalList { list: CatalogList::GatewayTokens }
+        );
+        if is_of_gateway
+            && self.clients.lacks(client, Features::PROTECT)
+            && view.buckets.values().any(BucketSettings::needs_protection)
+        {
+            return Err(RequestError::OldNode { node: "S3 gateway".to_owned() });
+        }
         match view.resolve(request)? {
             Some(settings)
                 if settings.rule == MergeRule::Consensus
@@ -109,6 +120,12 @@ impl Driver {
         mut response: Response,
     ) {
         if let Response::Buckets(done) = &mut response
+            && let Some(caller) = self.clients.caller(client)
+        {
+            let access = self.parts.cluster.access();
+            done.buckets.retain(|bucket| access.sees(caller, &bucket.name));
+        }
+        if let Response::Usage(done) = &mut response
             && let Some(caller) = self.clients.caller(client)
         {
             let access = self.parts.cluster.access();

@@ -7,7 +7,8 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 
 use kvorum_protocol::message::{
-    ChangeRefusal, Features, GetDone, GetOutcome, MergeRule, RequestKind, UpdateDone,
+    BatchPutDone, ChangeRefusal, Features, GetDone, GetOutcome, MergeRule, PutOutcome, RequestKind,
+    UpdateDone,
 };
 use kvorum_protocol::{Request, RequestError, Response};
 use kvorum_ring::PartitionCount;
@@ -247,6 +248,7 @@ impl Clients {
                     let reason = ChangeRefusal::Outdated;
                     Some(Response::Error { error: RequestError::ChangeRefused { reason } })
                 }
+                _ if self.lacks(client, Features::PROTECT) => with_earlier_errors(response),
                 _ => None,
             });
         let response = without.as_ref().unwrap_or(response);
@@ -306,6 +308,36 @@ fn without_counter_value(response: &Response) -> Response {
             Response::InSession { session: session.clone(), response }
         }
         other => other.clone(),
+    }
+}
+
+/// Replaces the errors of Object Lock and quotas, which an earlier client would take for an unknown outcome. `None` if there are none.
+fn with_earlier_errors(response: &Response) -> Option<Response> {
+    match response {
+        Response::Error { error } => Some(Response::Error { error: earlier_error(error)? }),
+        Response::BatchPut(done) => {
+            let earlier = |outcome: &PutOutcome| match outcome {
+                PutOutcome::Failed { error } => {
+                    Some(PutOutcome::Failed { error: earlier_error(error)? })
+                }
+                PutOutcome::Done(_) => None,
+            };
+            done.outcomes.iter().find_map(earlier)?;
+            let outcomes = done.outcomes.iter().map(|it| earlier(it).unwrap_or_else(|| it.clone()));
+            Some(Response::BatchPut(BatchPutDone { outcomes: outcomes.collect() }))
+        }
+        _ => None,
+    }
+}
+
+fn earlier_error(error: &RequestError) -> Option<RequestError> {
+    match error {
+        RequestError::Locked => Some(RequestError::NotAllowed),
+        RequestError::QuotaExceeded { .. } => Some(RequestError::DiskFull),
+        RequestError::EarlierAttemptUnknown { operation, refusal } => {
+            Some(earlier_error(refusal)?.of_retry(*operation))
+        }
+        _ => None,
     }
 }
 

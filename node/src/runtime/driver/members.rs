@@ -8,6 +8,7 @@ use std::sync::Arc;
 use kvorum_gossip::Seed;
 use kvorum_ring::NodeId;
 
+use crate::engine::ClusterView;
 use crate::engine::{MemberView, Now};
 use crate::epoch::Epoch;
 use crate::peer_message::PeerMessage;
@@ -25,6 +26,7 @@ impl Driver {
     /// ones.
     pub(super) fn follow_members(&mut self, now: Now) {
         let view = Arc::clone(self.parts.cluster.view());
+        self.enforce_features(&view);
         let address = |member: &MemberView| (member.id, member.peer_addr.clone());
         let listed: Members = view.members.iter().map(address).collect();
         let mut is_news = *self.parts.members.borrow() != listed;
@@ -43,6 +45,23 @@ impl Driver {
                 self.parts.membership.reachable(now.mono_ns, member.id);
             }
             self.report_peer_state(now, member.id);
+        }
+    }
+
+    /// Refuses the nodes that lack a feature which the epoch requires. They may have restarted while it was being chosen.
+    fn enforce_features(&mut self, view: &ClusterView) {
+        let (required, book) = (view.epoch.required_features(), &self.parts.dialler.address_book);
+        book.require(required);
+        for member in &view.members {
+            let links = Purpose::ALL.into_iter().filter_map(|it| self.peers.link(member.id, it));
+            for link in links {
+                if let Err(code) = book.check_features(member.id, link.features) {
+                    code.close(&link.connection);
+                }
+            }
+        }
+        if !self.parts.dialler.features.contains(required) {
+            self.fail(RunError::NotEncrypted);
         }
     }
 

@@ -1,30 +1,34 @@
 //! Collects the node's snapshot, listing the store's maintenance among the background tasks.
 
 use std::rc::Rc;
+use std::sync::Arc;
 
 use kvorum_protocol::RecordKey;
 use kvorum_protocol::message::{
-    CertificateErrors, CorruptKey, LongHistory, NodeStatus, TaskKind, TaskState,
+    CatalogStatus, CertificateErrors, CorruptKey, LongHistory, NodeStatus, TaskKind, TaskState,
 };
 use kvorum_protocol::version::ArchiveId;
 use kvorum_ring::NodeId;
 use kvorum_store::clock::NS_PER_MS;
 use kvorum_store::{ScrubPhase, ShardStats, Upkeep};
 
-use crate::engine::{Now, Reading, TaskFigures};
+use crate::engine::{EngineStats, Now, Reading, TaskFigures};
 use crate::readiness::{self, OwnerState, Quorums};
 use crate::runtime::cluster::{Detection, Snapshot};
 use crate::runtime::driver::{Driver, Parts};
 use crate::runtime::metrics::ProcessUse;
+use crate::runtime::storage::disk_space::Measured;
 use crate::runtime::storage::index_memory::reported_limit_bytes;
 
 impl Driver {
-    pub(super) fn snapshot(&self, now: Now) -> Snapshot {
-        let Parts { me, engine, shard, membership, cluster, starts, meters, .. } = &self.parts;
-        let (store, stats, disks) = (shard.stats(), engine.stats(), self.parts.disks.latest());
-        let stepped = TaskKind::ALL.into_iter().filter(|kind| !kind.is_upkeep());
+    fn node_status(
+        &self,
+        now: Now,
+        (store, stats, disks): (&ShardStats, &EngineStats, &Measured),
+    ) -> NodeStatus {
+        let Parts { me, engine, starts, meters, .. } = &self.parts;
         let errors = meters.credentials.errors.borrow().clone();
-        let node = NodeStatus {
+        NodeStatus {
             node: *me,
             name: String::new(),
             version: env!("CARGO_PKG_VERSION").to_owned(),
@@ -34,20 +38,26 @@ impl Driver {
             log_bytes: store.log_bytes,
             live_bytes: store.live_bytes,
             index_backlog: store.index_backlog as u64,
-            refilling: readiness::is_rebuilding(&store),
+            refilling: readiness::is_rebuilding(store),
             requests: self.clients.answered(),
             hinted_keys: store.hints.keys as u64,
             certificate_expires_at_ms: self.parts.security.borrow().expires_at_ms,
-            disk_free_bytes: disks.free_bytes(&store),
-            disk: disks.room(&store),
+            disk_free_bytes: disks.free_bytes(store),
+            disk: disks.room(store),
             clock_ahead_ms: u64::try_from(stats.clock_off_ms).unwrap_or(0),
             clock_behind_ms: u64::try_from(stats.clock_off_ms.saturating_neg()).unwrap_or(0),
             index_bytes: store.index_bytes,
-            index_limit_bytes: reported_limit_bytes(&store),
+            index_limit_bytes: reported_limit_bytes(store),
             disk_fault: disks.fault(),
             certificate_errors: (errors != CertificateErrors::default()).then(|| Box::new(errors)),
             store: engine.disk_id(),
-        };
+        }
+    }
+
+    pub(super) fn snapshot(&self, now: Now) -> Snapshot {
+        let Parts { me, engine, shard, membership, cluster, .. } = &self.parts;
+        let (store, stats, disks) = (shard.stats(), engine.stats(), self.parts.disks.latest());
+        let stepped = TaskKind::ALL.into_iter().filter(|kind| !kind.is_upkeep());
         let is_up = |node: NodeId| node == *me || self.peers.is_up(node);
         let members = cluster.view().members.iter().map(|member| member.id);
         let rebuilding: Vec<NodeId> = members.filter(|id| cluster.is_rebuilding(*id)).collect();
@@ -58,11 +68,15 @@ impl Driver {
         };
         let others = cluster.view().members.iter().map(|member| member.id).filter(|id| id != me);
         Snapshot {
-            node,
+            node: self.node_status(now, (&store, &stats, &disks)),
             time_ms: engine.confirmed_time_ms(now),
             peers: others.map(|peer| self.peers.state(peer, engine.peer_stats(peer))).collect(),
             engine: stats,
-            catalog: engine.catalog_status(now),
+            catalog: CatalogStatus {
+                encryption: cluster.encryption(),
+                ..engine.catalog_status(now)
+            },
+            usage: (engine.collected_usage(), Arc::clone(&cluster.view().buckets)),
             store,
             disks,
             hinted: shard.hint_targets(),

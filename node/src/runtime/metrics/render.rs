@@ -1,8 +1,9 @@
 //! Renders all metrics of a node.
 //!
 //! The order matches `docs/reference/metrics.md`: process, certificates, requests, engine, store, hints, background work, disk, peers,
-//! circuit breakers, clocks.
+//! circuit breakers, clocks, buckets.
 
+use kvorum_protocol::message::{Quota, Usage};
 use kvorum_store::ShardStats;
 
 use crate::engine::EngineStats;
@@ -34,7 +35,30 @@ pub(crate) fn expose(snapshot: &Snapshot) -> String {
     peers(&mut out, snapshot);
     breakers(&mut out, &snapshot.peers);
     clocks(&mut out, snapshot);
+    buckets(&mut out, snapshot);
     out.finish()
+}
+
+/// Only the node that collects the usage has samples, so that each bucket has one series in a cluster.
+fn buckets(out: &mut Exposition, snapshot: &Snapshot) {
+    let (totals, buckets) = &snapshot.usage;
+    let mut family = |name, help, value: fn(Usage, Quota) -> Option<u64>| {
+        out.family(name, Gauge, help);
+        let Some(totals) = totals else { return };
+        for (stored, settings) in buckets.iter().filter(|(_, it)| !it.is_deleted()) {
+            let usage = totals.get(stored).copied().unwrap_or_default();
+            if let Some(value) = value(usage, settings.quota.unwrap_or_default()) {
+                out.sample(&[("bucket", stored.plain().as_str())], number(value));
+            }
+        }
+    };
+    family("kvorum_bucket_keys", "Keys that have a value.", |usage, _| Some(usage.keys));
+    let help = "Values, siblings, old versions and delete markers.";
+    family("kvorum_bucket_versions", help, |usage, _| Some(usage.versions));
+    let help = "Bytes of all versions, and under a quota also those of open uploads.";
+    family("kvorum_bucket_bytes", help, |usage, _| Some(usage.quota_bytes()));
+    family("kvorum_bucket_quota_bytes", "The quota of bytes.", |_, quota| quota.bytes);
+    family("kvorum_bucket_quota_versions", "The quota of versions.", |_, quota| quota.versions);
 }
 
 fn process(out: &mut Exposition, snapshot: &Snapshot) {

@@ -7,6 +7,7 @@ use std::net::SocketAddr;
 use std::rc::Rc;
 use std::sync::Arc;
 
+use kvorum_protocol::message::Features;
 use kvorum_ring::NodeId;
 use quinn::{Connection, Endpoint, Incoming};
 use tokio::sync::{mpsc, watch};
@@ -32,6 +33,8 @@ pub(crate) struct Acceptor {
     pub(crate) me: NodeId,
     pub(crate) cluster: String,
     pub(crate) process: u64,
+    /// The features that this node announces.
+    pub(crate) features: Features,
     pub(crate) clock: Clock,
     pub(crate) security: Current,
     pub(crate) members: watch::Receiver<Members>,
@@ -153,6 +156,7 @@ impl Acceptor {
         let peer = self.authorise(connection)?;
         let (hello, main) = receive_stream(connection).await?;
         hello.check(&self.cluster)?;
+        self.address_book.check_features(peer, hello.features)?;
         self.claim(peer, &hello, connection).await?;
         let purpose = hello.purpose;
         let facts = match purpose {
@@ -170,7 +174,7 @@ impl Acceptor {
             main,
             facts,
         };
-        let answer = PeerHello::new(&self.cluster, self.process, purpose);
+        let answer = PeerHello::new(&self.cluster, (self.process, self.features), purpose);
         for stream in [Some(&mut greeted.main), greeted.facts.as_mut()].into_iter().flatten() {
             answer.send(&mut stream.send).await?;
         }

@@ -6,13 +6,14 @@
 //!
 //! Host names are resolved on every attempt, and all their addresses are tried.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::SocketAddr;
 use std::pin::Pin;
 use std::rc::Rc;
 
+use kvorum_protocol::message::Features;
 use kvorum_ring::NodeId;
 use quinn::Connection;
 use tokio::sync::watch;
@@ -21,7 +22,7 @@ use tokio::time::sleep;
 
 use crate::runtime::limits;
 use crate::runtime::net::transport::unmapped;
-use crate::runtime::peers::link::Members;
+use crate::runtime::peers::link::{CloseCode, Members};
 
 /// A pending DNS lookup.
 pub(crate) type PendingLookup = Pin<Box<dyn Future<Output = io::Result<Vec<SocketAddr>>>>>;
@@ -46,6 +47,8 @@ pub(crate) struct AddressBook {
     found: RefCell<BTreeMap<NodeId, Connection>>,
     /// Removed peers.
     gone: RefCell<BTreeSet<NodeId>>,
+    /// The features without which a peer is refused.
+    required: Cell<Features>,
     lookup: Lookup,
 }
 
@@ -56,7 +59,15 @@ impl AddressBook {
         lookup: Lookup,
     ) -> AddressBook {
         let (seen, found) = (RefCell::default(), RefCell::default());
-        AddressBook { members, settings, seen, found, gone: RefCell::default(), lookup }
+        AddressBook {
+            members,
+            settings,
+            seen,
+            found,
+            gone: RefCell::default(),
+            required: Cell::default(),
+            lookup,
+        }
     }
 
     /// Marks a peer as permanently removed. Returns false if it already was.
@@ -64,6 +75,19 @@ impl AddressBook {
         self.seen.borrow_mut().remove(&peer);
         self.found.borrow_mut().remove(&peer);
         self.gone.borrow_mut().insert(peer)
+    }
+
+    pub(crate) fn require(&self, features: Features) {
+        self.required.set(features);
+    }
+
+    /// Refuses a peer whose greeting lacks a required feature, before any data passes.
+    pub(crate) fn check_features(&self, peer: NodeId, features: Features) -> Result<(), CloseCode> {
+        if features.contains(self.required.get()) {
+            return Ok(());
+        }
+        tracing::error!(%peer, "refusing this peer: the cluster requires encrypted disks, and its settings name none");
+        Err(CloseCode::NotEncrypted)
     }
 
     pub(crate) fn is_gone(&self, peer: NodeId) -> bool {

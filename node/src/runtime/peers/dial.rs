@@ -40,6 +40,8 @@ pub(crate) struct Dialler {
     pub(crate) rejections: Rc<Rejections>,
     pub(crate) cluster: String,
     pub(crate) process: u64,
+    /// The features that this node announces.
+    pub(crate) features: Features,
     pub(crate) clock: Clock,
     pub(crate) address_book: Rc<AddressBook>,
     pub(crate) accepted: Rc<Accepted>,
@@ -56,6 +58,8 @@ enum Attempt {
     Failed,
     /// The peer says that another process has this node's id.
     Duplicate,
+    /// The peer says that the cluster requires encrypted disks.
+    NotEncrypted,
 }
 
 /// Tracks how long a peer has refused every attempt because another process has this node's id.
@@ -122,6 +126,9 @@ impl Dialler {
             let attempt = self.attempt(peer, purpose).await;
             if matches!(attempt, Attempt::Carried) {
                 backoff.reset();
+            }
+            if matches!(attempt, Attempt::NotEncrypted) {
+                let _ = self.events.send(PeerEvent::NotEncrypted { by: peer }).await;
             }
             if told.for_long(matches!(attempt, Attempt::Duplicate)) {
                 let _ = self.events.send(PeerEvent::Duplicate).await;
@@ -229,7 +236,7 @@ impl Dialler {
         connection: &Connection,
         purpose: Purpose,
     ) -> Result<Greeted, CloseCode> {
-        let hello = PeerHello::new(&self.cluster, self.process, purpose);
+        let hello = PeerHello::new(&self.cluster, (self.process, self.features), purpose);
         let main = open(connection, &hello).await?;
         let facts = match purpose {
             Purpose::Requests => Some(open(connection, &hello).await?),
@@ -249,6 +256,7 @@ impl Dialler {
         for stream in [Some(&mut greeted.main), greeted.facts.as_mut()].into_iter().flatten() {
             let answer = PeerHello::receive(&mut stream.receive).await?;
             answer.check(&self.cluster)?;
+            self.address_book.check_features(peer, answer.features)?;
             (greeted.features, greeted.process) = (answer.features, answer.process);
         }
         Ok(greeted)
@@ -267,6 +275,7 @@ fn refused(peer: NodeId, purpose: Purpose, connection: &Connection, code: CloseC
     match connection.close_reason() {
         Some(reason) if CloseCode::Duplicate.is_reason_of(&reason) => Attempt::Duplicate,
         Some(reason) if CloseCode::Gone.is_reason_of(&reason) => Attempt::Failed,
+        Some(reason) if CloseCode::NotEncrypted.is_reason_of(&reason) => Attempt::NotEncrypted,
         Some(reason) => {
             tracing::warn!(%peer, ?purpose, %reason, "the peer refused this node");
             Attempt::Failed

@@ -80,6 +80,8 @@ kvorum_protocol::wire_enum! {
             /// The member's name.
             name: String,
         },
+        /// The cluster requires encrypted disks, and the node's settings name none.
+        5 = NotEncrypted,
     }
 }
 
@@ -203,6 +205,7 @@ impl Joiner {
         let refused = match timeout(limits::JOIN_WITHIN, exchange).await.ok()? {
             Some(Answer::Welcome { welcome }) => return Some(Ok(welcome)),
             Some(Answer::NotNow) => return None,
+            Some(Answer::NotEncrypted) => RunError::NotEncrypted,
             Some(Answer::NameTaken) => JoinError::NameTaken { name }.into(),
             Some(Answer::OldMember { name }) => JoinError::OldMember { name }.into(),
             None => match connection.close_reason()? {
@@ -262,7 +265,11 @@ mod tests {
         let welcome =
             Welcome { context_keys: "keys".to_owned(), facts: "facts".into(), epoch, catalog };
         let samples = [
-            encode(&PeerHello::new("test", 7, Purpose::Bulk)),
+            encode(&PeerHello::new(
+                "test",
+                (7, kvorum_protocol::message::Features::KNOWN),
+                Purpose::Bulk,
+            )),
             encode(&JoinRequest { cluster: "test".to_owned(), member }),
             encode(&Answer::Welcome { welcome }),
             encode(&Answer::OldMember { name: "n2".to_owned() }),

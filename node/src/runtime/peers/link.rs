@@ -181,6 +181,9 @@ pub(crate) async fn carry(
         tokio::select! {
             reason = connection.closed() => {
                 tracing::debug!(%peer, ?purpose, %reason, "connection lost");
+                if CloseCode::NotEncrypted.is_reason_of(&reason) {
+                    let _ = events.send(PeerEvent::NotEncrypted { by: peer }).await;
+                }
                 if CloseCode::Gone.is_reason_of(&reason) {
                     let _ = events.send(PeerEvent::Gone { by: peer }).await;
                 }
@@ -345,6 +348,8 @@ pub(crate) enum PeerEvent {
     Datagram { peer: NodeId, datagram: Bytes },
     /// A peer has persistently reported that another process has this node's id.
     Duplicate,
+    /// A member refuses this node, because the cluster requires encrypted disks.
+    NotEncrypted { by: NodeId },
     /// A peer reports that this node is no longer a member.
     Gone { by: NodeId },
     /// An unknown node announced itself, and this node has to dial it.
@@ -377,11 +382,15 @@ kvorum_protocol::wire_struct! {
 }
 
 impl PeerHello {
-    pub(crate) fn new(cluster: &str, process: u64, purpose: Purpose) -> PeerHello {
+    pub(crate) fn new(
+        cluster: &str,
+        (process, features): (u64, Features),
+        purpose: Purpose,
+    ) -> PeerHello {
         PeerHello {
             version_min: *VERSIONS.start(),
             version_max: *VERSIONS.end(),
-            features: Features::KNOWN,
+            features,
             cluster: cluster.to_owned(),
             process,
             purpose,
@@ -447,6 +456,8 @@ pub(crate) enum CloseCode {
     Revoked = 11,
     /// The node has left the cluster, or was declared lost.
     Gone = 12,
+    /// The cluster requires encrypted disks, and the node's settings name none.
+    NotEncrypted = 13,
 }
 
 impl CloseCode {

@@ -111,6 +111,7 @@ fn peer_with(me: NodeId, process: u64, credentials: Credentials, lookup: Lookup)
     let (links, bulk_links) = mpsc::channel(64);
     let bulk = BulkHandle { runtime: Handle::current(), links };
     let acceptor = Acceptor {
+        features: kvorum_protocol::message::Features::KNOWN,
         me,
         cluster: cluster.clone(),
         process,
@@ -128,6 +129,7 @@ fn peer_with(me: NodeId, process: u64, credentials: Credentials, lookup: Lookup)
     spawn_local(accept(endpoint.clone(), Rc::new(acceptor)));
     let endpoint_of_dialler = endpoint.clone();
     let dialler = Rc::new(Dialler {
+        features: kvorum_protocol::message::Features::KNOWN,
         me,
         endpoint: endpoint_of_dialler,
         security: current,
@@ -487,7 +489,11 @@ fn of_two_processes_with_one_node_id_the_later_is_refused() {
         let later = peer(LOW, 99, node(&authority, LOW));
         let connection = connect(&high, HIGH, &later.credentials).await.unwrap();
         let (mut send, _receive) = connection.open_bi().await.unwrap();
-        let hello = super::link::PeerHello::new("test", 99, Purpose::Requests);
+        let hello = super::link::PeerHello::new(
+            "test",
+            (99, kvorum_protocol::message::Features::KNOWN),
+            Purpose::Requests,
+        );
         hello.send(&mut send).await.unwrap();
         let error = connection.closed().await;
         assert!(CloseCode::Duplicate.is_reason_of(&error), "{error}");
@@ -533,7 +539,14 @@ fn a_node_of_another_cluster_is_refused() {
         let high = peer(HIGH, 2, node(&authority, HIGH));
         let connection = connect(&high, HIGH, &node(&authority, LOW)).await.unwrap();
         let (mut send, _receive) = connection.open_bi().await.unwrap();
-        super::link::PeerHello::new("other", 1, Purpose::Requests).send(&mut send).await.unwrap();
+        super::link::PeerHello::new(
+            "other",
+            (1, kvorum_protocol::message::Features::KNOWN),
+            Purpose::Requests,
+        )
+        .send(&mut send)
+        .await
+        .unwrap();
         let error = connection.closed().await;
         assert!(CloseCode::OtherCluster.is_reason_of(&error), "{error}");
     });

@@ -11,6 +11,7 @@ use crate::message::upload::{
     BeginUpload, FinishUpload, GetRange, LocatePart, PlacePart, PutFragment, PutPiece, SealPart,
     TakeParts, UploadRequest,
 };
+use crate::message::usage::UsageAsk;
 use crate::message::versions::{EditVersion, GetVersions, ListVersions};
 use crate::message::watch::{BatchGetState, GetState, RecentKeys};
 use crate::message::why::Why;
@@ -156,6 +157,8 @@ table! {
     Request::BucketShow(_) => "bucket show", Admin, [];
     Request::BucketList(_) => "bucket list", Admin, [];
     Request::BucketDelete(_) => "bucket delete", Admin, [];
+    Request::QuotaSet(_) => "quota set", Admin, [];
+    Request::Usage(UsageAsk { options, .. }) => "usage", Admin, [options];
     Request::TokenCreate(_) => "token create", Admin, [];
     Request::TokenList(_) => "token list", Admin, [];
     Request::TokenExport(_) => "token export", Admin, [];

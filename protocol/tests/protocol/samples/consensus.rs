@@ -15,6 +15,9 @@ pub(crate) fn requests() -> [Request; 2] {
         state: Some(super::versions::STATE),
         revision: Some(super::BUCKET_REVISION),
         inline_bytes: Some(256 << 10),
+        lock: Some(super::protection::BUCKET_LOCK),
+        has_policy: true,
+        quota: Some(super::protection::QUOTA),
         ..BucketSettings::default()
     };
     let replaces = Replaces::Revision { revision: 300 };
@@ -39,6 +42,8 @@ pub(crate) fn write(number: u64, change: Change, condition: Option<u64>) -> Cond
         about,
         versioning: Default::default(),
         upload_ttl_ms: None,
+        passed_ms: 0,
+        marks_absent: true,
         is_retry: false,
         may_be_applied: false,
     }

@@ -33,7 +33,6 @@ const HEALED_TURN_NS: u64 = 100_000_000;
 const HEALED_TURNS: u64 = 5_000;
 
 #[derive(Debug)]
-#[expect(clippy::large_enum_variant, reason = "a box would allocate for every response")]
 pub(crate) enum WatcherEvent {
     Turn,
     Request {

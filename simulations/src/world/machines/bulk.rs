@@ -578,6 +578,7 @@ impl World {
                 self.give_input(number, Input::LookUpUpload(query));
             }
             BulkEffect::Fragments(count) => self.give_input(number, count.into()),
+            BulkEffect::UploadBytes(bytes) => self.give_input(number, Input::UploadBytes(bytes)),
             BulkEffect::Send { to, frame } => {
                 self.check_bulk_frame(number, &frame);
                 if let Some(bulk) = self.bulk(number) {

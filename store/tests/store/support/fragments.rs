@@ -72,6 +72,7 @@ impl Part {
     pub(crate) fn write(&self, piece: u32) -> FragmentJob {
         let content = &self.pieces[piece as usize];
         FragmentJob::Write {
+            starts_over: false,
             head: Arc::clone(&self.head),
             piece,
             piece_length: content.len() as u32,

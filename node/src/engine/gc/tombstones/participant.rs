@@ -93,6 +93,9 @@ impl Engine {
             | PeerMessage::Edits { .. }
             | PeerMessage::Propose { .. }
             | PeerMessage::AskDuty => self.handle_epoch_message(now, (to, token), message),
+            PeerMessage::AskUsage { round, reporters, of_all } => {
+                self.report_usage(now, (to, token), (round, of_all), reporters);
+            }
             PeerMessage::AskPosition => self.report_position(now, (to, token)),
             PeerMessage::AskFloor { bucket, absent } => {
                 self.report_floor(now, (to, token), &bucket, absent, self.view.position().revision)

@@ -243,8 +243,17 @@ impl Paxos {
 
     fn step(&mut self, turn: &mut Turn<'_>) -> Option<Ended> {
         let (won, floor, wall_ms) = (self.won, turn.epochs.floor(), turn.now.wall_ms);
-        let (write, bucket_revision) = (&self.write, self.revision);
         let (earliest_ms, mut latest_ms) = turn.clocks.bounds_ms(turn.now);
+        if let Some(write) = &mut self.write {
+            write.passed_ms = match turn.clocks.is_settled() {
+                _ if Planted::RetentionByOwnClock.is_armed(turn.planted) => {
+                    turn.clocks.own_wall_ms(turn.now)
+                }
+                false if !Planted::RetentionByKnownClocks.is_armed(turn.planted) => 0,
+                _ => earliest_ms,
+            };
+        }
+        let (write, bucket_revision) = (&self.write, self.revision);
         if Planted::SlowClockLimitsOperations.is_armed(turn.planted) {
             latest_ms = wall_ms;
         }
