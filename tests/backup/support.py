@@ -87,13 +87,6 @@ class Cluster(Site):
         until(lambda: self.has_ended(name))
         super().restart(name)
 
-    def has_ended(self, name):
-        try:
-            os.kill(self.nodes[name]["pid"], 0)
-        except ProcessLookupError:
-            return True
-        return False
-
     def is_ready(self, name):
         try:
             urllib.request.urlopen(f"http://127.0.0.1:{self.nodes[name]['admin_port']}/readyz", timeout=10).close()

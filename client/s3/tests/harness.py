@@ -4,6 +4,7 @@ import contextlib
 import http.client
 import json
 import os
+import re
 import signal
 import subprocess
 import tempfile
@@ -135,6 +136,27 @@ class Site(contextlib.ExitStack):
 
     def restart(self, name):
         self.nodes[name] = self.start("dev", "--dir", "cluster", "--only", name)["nodes"][0]
+
+    def has_ended(self, name):
+        try:
+            os.kill(self.nodes[name]["pid"], 0)
+        except ProcessLookupError:
+            return True
+        return False
+
+    def declare_encryption(self, name, kind):
+        path = self.dir / "cluster" / name / "kvorum.toml"
+        line = f'encryption = "{kind}"' if kind else "# encryption = "
+        path.write_text(re.sub("^(# )?encryption = .*", line, path.read_text(), flags=re.MULTILINE))
+
+    def require_encryption(self):
+        """Declares all disks encrypted, which they are not."""
+        for name, node in list(self.nodes.items()):
+            os.kill(node["pid"], signal.SIGTERM)
+            until(lambda name=name: self.has_ended(name))
+            self.declare_encryption(name, "external")
+            self.restart(name)
+        until(lambda: self.run(self.binary, "cluster", "require-encryption", "--yes", exits=None).returncode == 0)
 
     def start_by_hand(self, name, **variables):
         """Starts a node without waiting for it. Returns its process, which reads faults from its input."""

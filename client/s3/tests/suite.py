@@ -14,15 +14,16 @@ from xml.etree import ElementTree
 
 from harness import EVERYTHING, Site
 
-GOAL = 340
+GOAL = 438
 checkout = Path(sys.argv[1]).resolve()
 rows = [line.split("\t") for line in Path(__file__).with_name("suite.tsv").read_text().splitlines()[1:]]
 with Site() as site:
-    port = urlsplit(site.cluster().gateway("--public-acls", "--lifecycle-day", "2s")["endpoint"]).port
+    site.cluster().require_encryption()
+    port = urlsplit(site.gateway("--public-acls", "--lifecycle-day", "2s")["endpoint"]).port
     config = configparser.RawConfigParser({"host": "127.0.0.1", "port": port, "is_secure": False})
     config["fixtures"] = {"bucket prefix": "suite-{random}-"}
     for user in ["s3 main", "s3 alt", "s3 tenant", "iam", "iam root", "iam alt root"]:
-        key = site.new_key(EVERYTHING)
+        key = site.new_key(f"{EVERYTHING},unlock")
         config[user] = dict.fromkeys(["display_name", "user_id", "email", "tenant", "account_id"], "kvorum")
         config[user].update(
             access_key=key["access_key"], secret_key=key["secret_key"], api_name="us-east-1", lc_debug_interval="2"
@@ -33,7 +34,12 @@ with Site() as site:
         path: path.read_text()
         for path in (checkout / "s3tests/functional" / name for name in ("test_s3.py", "test_headers.py"))
     }
-    tests = [f"{path}::{name}" for _, name, _ in rows for path, text in sources.items() if f"\ndef {name}(" in text]
+    tests = [
+        f"{path}::{name}"
+        for _, name, _ in rows
+        for path, text in sources.items()
+        if f"\ndef {name.partition('[')[0]}(" in text
+    ]
     site.run(
         sys.executable,
         "-m",
