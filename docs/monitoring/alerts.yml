@@ -149,6 +149,16 @@ groups:
           summary: "the p99 of disk syncs is {{ $value | humanizeDuration }} on {{ $labels.instance }}"
           description: "Every write waits for a sync of its owners' disks."
 
+      - alert: KvorumQuotaNearlyUsed
+        expr: >-
+          max by (job, bucket) (kvorum_bucket_bytes / kvorum_bucket_quota_bytes) >= 0.9
+          or max by (job, bucket) (kvorum_bucket_versions / kvorum_bucket_quota_versions) >= 0.9
+        for: 1m
+        labels: { severity: warning }
+        annotations:
+          summary: "bucket {{ $labels.bucket }} uses {{ $value | humanizePercentage }} of its quota"
+          description: "At 100 % it refuses puts. Delete values or old versions, or raise the limit with kv bucket quota."
+
   - name: kvorum-mirror
     rules:
       - alert: KvorumMirrorDown
