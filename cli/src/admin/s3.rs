@@ -1,6 +1,6 @@
 //! `kv s3`: runs an S3 gateway until a signal arrives.
 
-use std::net::{IpAddr, SocketAddr};
+use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -46,7 +46,7 @@ pub(crate) struct S3Arguments {
     #[arg(long, conflicts_with = "tls_cert")]
     behind_proxy: bool,
     /// A proxy whose X-Forwarded-For and X-Forwarded-Proto bucket policies may rely on; may be repeated
-    #[arg(long = "trusted-proxy", value_name = "CIDR", value_parser = network)]
+    #[arg(long = "trusted-proxy", value_name = "CIDR", value_parser = kvorum_s3::network)]
     trusted_proxies: Vec<IpNet>,
     /// A host name under which BUCKET.NAME addresses a bucket; may be repeated
     #[arg(long = "domain", value_name = "NAME", default_value = "localhost", value_parser = dns_name)]
@@ -90,11 +90,6 @@ fn dns_name(text: &str) -> Result<String, &'static str> {
         .all(is_label)
         .then(|| text.to_ascii_lowercase())
         .ok_or("write letters, digits, hyphens and dots, without a scheme or a port")
-}
-
-fn network(text: &str) -> Result<IpNet, &'static str> {
-    let parsed = text.parse().or_else(|_| text.parse::<IpAddr>().map(IpNet::from));
-    parsed.map_err(|_| "write an IP address, or a network such as 10.0.0.0/8")
 }
 
 /// No signature is valid for a region with an underscore or a dot.

@@ -177,6 +177,16 @@ impl Call {
         if self.allows(bucket, need, Some(action)).await? { Ok(()) } else { Err(self.denied()) }
     }
 
+    /// Checks a further action that needs no Allow of its own.
+    pub(crate) async fn check_not_denied(
+        &self,
+        bucket: &S3Bucket,
+        need: Need<'_>,
+        action: &str,
+    ) -> S3Result<()> {
+        self.allows(bucket, need, Some(action)).await.map(drop)
+    }
+
     /// Whether anything but an object's own ACL allows this. A Deny is an error. Without an `action`, it is that of the call.
     pub(crate) async fn allows(
         &self,

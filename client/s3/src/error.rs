@@ -55,7 +55,9 @@ pub(crate) fn translate(error: OperationError) -> S3Error {
             return custom(StatusCode::FORBIDDEN, "QuotaExceeded", error.to_string());
         }
         (_, Some(RequestError::InvalidArgument { argument: ArgumentKind::ObjectLock })) => {
-            S3ErrorCode::InvalidBucketState
+            // Terraform's provider looks for Amazon's words when it destroys a bucket.
+            let message = "An Object Lock configuration is present on this bucket, so the versioning state cannot be changed. It cannot have a time to live either.";
+            return S3Error::with_message(S3ErrorCode::InvalidBucketState, message);
         }
         (_, Some(RequestError::InvalidArgument { argument: ArgumentKind::About })) => {
             S3ErrorCode::MetadataTooLarge

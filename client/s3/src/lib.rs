@@ -52,6 +52,7 @@ pub use explain::{ExplainError, ExplainedStatement, Explanation, Question, expla
 pub use ipnet::IpNet;
 pub use limits::SPARE_PIECES;
 pub use object::without_outdated_digests;
+pub use policy::network;
 pub use server::Server;
 
 /// The settings of a gateway.

@@ -12,6 +12,7 @@ use std::net::IpAddr;
 
 use ipnet::IpNet;
 
+pub use self::parse::network;
 pub(crate) use self::parse::{only_denials, parse};
 use crate::planted::Planted;
 use crate::source::Source;
@@ -144,6 +145,22 @@ impl Statement {
         fit
     }
 
+    /// A condition key that none of its actions has. Such a condition would hold always or never, whatever its author has meant.
+    pub(crate) fn inapplicable_key(&self) -> Option<&'static str> {
+        let names = |action| self.actions.iter().any(|pattern| names_action(pattern, action));
+        let lists = actions::ACTIONS.iter().any(|it| it.need.prefix().is_some() && names(it.name));
+        self.conditions.iter().find_map(|condition| match condition.test {
+            Test::Equals(key, _) | Test::Like(key, _) | Test::IsAbsent(key, _) => match key {
+                TextKey::Prefix if !(lists && self.names_bucket) => Some("s3:prefix"),
+                TextKey::Encryption if !names("PutObject") => {
+                    Some("s3:x-amz-server-side-encryption")
+                }
+                _ => None,
+            },
+            Test::SourceIp(_) | Test::SecureTransport(_) => None,
+        })
+    }
+
     /// Whether it allows something to everyone, without limiting that to some networks.
     pub(crate) fn is_public(&self) -> bool {
         let is_narrow = |network: &IpNet| match network {
@@ -176,7 +193,8 @@ impl Test {
             Test::Like(key, patterns) => {
                 text(key).is_some_and(|text| patterns.iter().any(|it| is_like(text, it)))
             }
-            Test::IsAbsent(key, wanted) => text(key).is_none() == *wanted,
+            // A listing without a prefix has the empty one.
+            Test::IsAbsent(key, wanted) => text(key).is_none_or(str::is_empty) == *wanted,
             Test::SourceIp(networks) => is_in(request.source.address?, networks),
             Test::SecureTransport(wanted) => request.source.is_secure? == *wanted,
         })

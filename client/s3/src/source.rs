@@ -23,7 +23,8 @@ impl Source {
         if proxies.iter().any(|it| it.contains(&peer)) || Planted::AnyProxyTrusted.is_armed() {
             return Source::forwarded(proxies, headers);
         }
-        if options.behind_proxy && proxies.is_empty() {
+        // The peer may be a proxy that is missing from the list.
+        if options.behind_proxy {
             return Source::default();
         }
         Source { address: Some(peer), is_secure: Some(options.tls.is_some()) }

@@ -127,7 +127,7 @@ def test_a_refused_form_stores_nothing(s3, bucket, at):
     form = s3.generate_presigned_post(bucket, "key", Conditions=[["starts-with", "$success_action_redirect", ""]])
     for redirect, headers, expected in [
         ("http://example.com/", {"if-none-match": "*"}, "NotImplemented"),
-        ("http://example.com/", {"x-amz-server-side-encryption": "AES256"}, "NotImplemented"),
+        ("http://example.com/", {"x-amz-server-side-encryption": "AES256"}, "InvalidArgument"),
         ("http://example.com/", {"content-md5": "AAAAAAAAAAAAAAAAAAAAAA=="}, "InvalidArgument"),
         ("http://example.com:99999/", {}, "InvalidArgument"),
         ("http://example.com/a\tb", {}, "InvalidArgument"),

@@ -403,7 +403,8 @@ def test_a_range_of_an_empty_object_is_refused_with_its_size(s3, at):
 
 
 def test_a_bucket_has_no_policy_and_its_owner_pays(s3, bucket):
-    assert code(s3.get_bucket_policy_status, Bucket=bucket) == "NoSuchBucketPolicy"
+    assert code(s3.get_bucket_policy, Bucket=bucket) == "NoSuchBucketPolicy"
+    assert s3.get_bucket_policy_status(Bucket=bucket)["PolicyStatus"] == {"IsPublic": False}
     assert s3.get_bucket_request_payment(Bucket=bucket)["Payer"] == "BucketOwner"
 
 

@@ -9,10 +9,11 @@ use super::content::Content;
 use super::multipart::{self, Upload};
 use super::write::{Condition, Stored, Target, complete_metadata};
 use super::{lifecycle, read, tagging};
-use crate::access::Call;
+use crate::access::{Call, Need};
 use crate::checksum::{Algorithm, with_checksum};
 use crate::error::{precondition_failed, require};
 use crate::etags::ETags;
+use crate::policy::actions;
 use crate::{limits, object};
 
 fn address(source: &CopySource) -> S3Result<read::Address<'_>> {
@@ -104,6 +105,20 @@ fn inherited(source: &About) -> About {
     about
 }
 
+async fn inherited_tags(
+    call: &Call,
+    (name, key, id): read::Address<'_>,
+    about: &About,
+) -> S3Result<Vec<dto::Tag>> {
+    let tags = tagging::of(about);
+    if !tags.is_empty() {
+        let bucket = call.gateway.catalog.bucket(name).await?;
+        let need = Need::to_read(key, id);
+        call.check_not_denied(&bucket, need, actions::of_call("GetObjectTagging", need)).await?;
+    }
+    Ok(tags)
+}
+
 pub(super) async fn copy_object(
     call: Call,
     input: dto::CopyObjectInput,
@@ -131,7 +146,7 @@ pub(super) async fn copy_object(
     };
     let tags = match replaces(&call, "x-amz-tagging-directive")? {
         true => tagging::in_header(input.tagging.as_deref()),
-        false => tagging::of(&original.about),
+        false => inherited_tags(&call, source, &original.about).await?,
     };
     let about = complete_metadata(&call, &target, &about, &tags).await?;
     // An early 200 can carry neither a failed condition nor the version id.

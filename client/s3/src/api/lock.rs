@@ -231,10 +231,12 @@ fn requested_setting(input: &dto::PutObjectLockConfigurationInput) -> S3Result<B
         MalformedXML,
         "ObjectLockEnabled must be Enabled. Object Lock cannot be turned off."
     );
-    let Some(dto::DefaultRetention { days, mode, years }) =
-        wanted.rule.and_then(|it| it.default_retention)
-    else {
-        return Ok(BucketLock::default());
+    let Some(rule) = wanted.rule else { return Ok(BucketLock::default()) };
+    let Some(dto::DefaultRetention { days, mode, years }) = rule.default_retention else {
+        return Err(s3_error!(
+            MalformedXML,
+            "A Rule needs a DefaultRetention. Omit the Rule to remove it."
+        ));
     };
     let mode = mode.and_then(|it| mode_named(it.as_str()));
     let mode =

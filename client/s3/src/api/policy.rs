@@ -5,6 +5,7 @@
 
 use bytes::Bytes;
 use hyper::StatusCode;
+use kvorum_protocol::access::S3Role;
 use kvorum_protocol::{BucketSettings, Rights};
 use s3s::{S3Result, dto, s3_error};
 
@@ -70,6 +71,7 @@ pub(super) async fn put_bucket_policy(
     require!(text.len() <= limits::POLICY_BYTES, MalformedPolicy, "A policy has at most 20 KiB.");
     let parsed = policy::parse(&text, Some(&input.bucket));
     let policy = parsed.map_err(|message| s3_error!(MalformedPolicy, "{message}."))?;
+    check_conditions(&policy)?;
     check_principals(&call, &policy).await?;
     if let Some(public) = policy.statements.iter().find(|it| it.is_public()) {
         let block = call.gateway.catalog.read_configuration(&bucket).await?.block;
@@ -82,6 +84,19 @@ pub(super) async fn put_bucket_policy(
     }
     protect(&call, &bucket, |it| it.policy = text.clone()).await?;
     Ok(dto::PutBucketPolicyOutput::default())
+}
+
+fn check_conditions(policy: &Policy) -> S3Result<()> {
+    for statement in &policy.statements {
+        if let Some(key) = statement.inapplicable_key() {
+            return Err(s3_error!(
+                MalformedPolicy,
+                "Statement {}: none of its actions has the condition key {key}. To select objects, use a pattern in Resource.",
+                statement.name
+            ));
+        }
+    }
+    Ok(())
 }
 
 /// A Deny for a mistyped access key would protect nothing.
@@ -97,7 +112,7 @@ async fn check_principals(call: &Call, policy: &Policy) -> S3Result<()> {
                 call.gateway.catalog.find(|known| known.tokens.get(access_key).cloned()).await?;
             // The text is not repeated, because it could be a misplaced secret.
             require!(
-                token.is_some(),
+                token.is_some_and(|it| matches!(it.scope.s3, Some(S3Role::Key { .. }))),
                 MalformedPolicy,
                 "Statement {name}: Principal {position} does not end in a known access key. kv auth list shows them."
             );
@@ -175,6 +190,18 @@ pub(super) async fn put_public_access_block(
     input: dto::PutPublicAccessBlockInput,
 ) -> S3Result<dto::PutPublicAccessBlockOutput> {
     let bucket = owned_bucket(&call, &input.bucket).await?;
+    let wanted = &input.public_access_block_configuration;
+    let flags = [
+        wanted.block_public_acls,
+        wanted.block_public_policy,
+        wanted.ignore_public_acls,
+        wanted.restrict_public_buckets,
+    ];
+    require!(
+        flags.iter().any(Option::is_some),
+        InvalidRequest,
+        "A public access block needs at least one flag."
+    );
     let block = requested_block(&input);
     protect(&call, &bucket, |it| it.block = Some(block)).await?;
     Ok(dto::PutPublicAccessBlockOutput::default())

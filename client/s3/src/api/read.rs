@@ -451,6 +451,13 @@ pub(super) async fn get_object_attributes(
 ) -> S3Result<dto::GetObjectAttributesOutput> {
     let (bucket, version) =
         readable(&call, (&input.bucket, &input.key, input.version_id.as_deref()), false).await?;
+    let need = Need::to_read(&input.key, input.version_id.as_deref());
+    let action = if input.version_id.is_some() {
+        "GetObjectVersionAttributes"
+    } else {
+        "GetObjectAttributes"
+    };
+    call.check_not_denied(&bucket, need, action).await?;
     let value = &version.value;
     require!(check_conditions(&call, &CONDITIONS, value)?.is_none(), NotModified);
     let lists = input.object_attributes.iter();

@@ -255,7 +255,15 @@ fn check_no_query_headers(query: &Query<'_>, headers: &HeaderMap) -> S3Result<()
 }
 
 /// V2 signs the decoded parameters joined by `&`. So a parameter could be hidden in the value of another, and the signature would still match.
-pub(super) fn check_v2_query(query: &Query<'_>) -> S3Result<()> {
+pub(super) fn check_v2_query(method: &Method, query: &Query<'_>) -> S3Result<()> {
+    // Added to the URL of another write, one of these would turn it into a change of a lock or a protection.
+    for name in ["encryption", "legal-hold", "publicAccessBlock", "retention"] {
+        require!(
+            method.is_safe() || query.get(name).is_none(),
+            AccessDenied,
+            "A V2 signature does not cover the parameter {name}. Use a V4 signature."
+        );
+    }
     for (name, value) in query.iter().filter(|(name, _)| name.starts_with("response-")) {
         let hidden = ["&response-", "&tagging", "&uploadId", "&versionId"];
         require!(

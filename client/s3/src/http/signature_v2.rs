@@ -22,7 +22,7 @@ pub(super) async fn check(
     request: &Parts,
     query: &screen::Query<'_>,
 ) -> S3Result<String> {
-    screen::check_v2_query(query)?;
+    screen::check_v2_query(&request.method, query)?;
     screen::check_signed_values(&request.headers, |name| name.starts_with("x-amz-"))?;
     let pairs = Vec::from_iter(query.iter().map(|(name, it)| (name.to_string(), it.to_string())));
     let (mode, access_key, signature) = match header(&request.headers, "authorization") {

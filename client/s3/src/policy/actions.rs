@@ -52,6 +52,9 @@ const WRITES: &[&str] = &[
 pub(crate) const ACTIONS: &[Action] = &[
     action("GetObject", Need::Read(""), READS),
     action("GetObjectVersion", Need::ReadVersions(""), READS),
+    // These only add to the two above: they need no Allow, but can be denied.
+    action("GetObjectAttributes", Need::Read(""), &[]),
+    action("GetObjectVersionAttributes", Need::ReadVersions(""), &[]),
     action("GetObjectAcl", Need::Read(""), &[]),
     action("GetObjectVersionAcl", Need::ReadVersions(""), &["GetObjectAcl"]),
     action("GetObjectTagging", Need::Read(""), &[]),

@@ -35,6 +35,7 @@ pub(crate) fn parse(text: &[u8], bucket: Option<&str>) -> Parsed<Policy> {
     if fields.get("Version").is_some_and(|it| !VERSIONS.iter().any(|known| it == known)) {
         return Err(format!("Version must be \"{}\"", VERSIONS[0]));
     }
+    check_label(fields, "Id")?;
     let mut statements = Vec::new();
     for (value, number) in one_or_more(fields, "Statement")?.iter().zip(1..) {
         let name = match value.get("Sid").and_then(Value::as_str) {
@@ -67,6 +68,7 @@ pub(crate) fn only_denials(policies: [&[u8]; 2]) -> Vec<u8> {
 fn statement(value: &Value, name: String, bucket: Option<&str>) -> Parsed<Statement> {
     let known = ["Sid", "Effect", "Principal", "Action", "Resource", "Condition"];
     let fields = fields_of(value, "A statement", &known)?;
+    check_label(fields, "Sid")?;
     let effect = match fields.get("Effect").and_then(Value::as_str) {
         Some("Allow") => Effect::Allow,
         Some("Deny") => Effect::Deny,
@@ -106,6 +108,14 @@ fn statement(value: &Value, name: String, bucket: Option<&str>) -> Parsed<Statem
         statement.conditions = conditions(operators)?;
     }
     Ok(statement)
+}
+
+/// A misplaced bracket could put a statement into a label.
+fn check_label(fields: &Map<String, Value>, name: &str) -> Parsed<()> {
+    match fields.get(name) {
+        None | Some(Value::String(_)) => Ok(()),
+        Some(_) => Err(format!("{name} must be a string")),
+    }
 }
 
 fn principals(statement: &Map<String, Value>) -> Parsed<Vec<String>> {
@@ -204,9 +214,24 @@ fn boolean(key: &str, values: &[String]) -> Parsed<bool> {
     only.ok_or_else(|| format!("The value of {key} must be true or false"))
 }
 
-fn network(text: &str) -> Parsed<IpNet> {
-    let parsed = text.parse().or_else(|_| text.parse::<IpAddr>().map(IpNet::from));
-    parsed.map_err(|_| format!("{text} is neither an IP address nor a network such as 10.0.0.0/8"))
+/// Parses an IP address or a network.
+///
+/// # Errors
+/// A message, also for what is probably a typing error, or could never match.
+pub fn network(text: &str) -> Result<IpNet, String> {
+    let Ok(network) = text.parse().or_else(|_| text.parse::<IpAddr>().map(IpNet::from)) else {
+        return Err(format!("{text} is neither an IP address nor a network such as 10.0.0.0/8"));
+    };
+    if network.addr() != network.addr().to_canonical() {
+        return Err(format!("{text} would never match: write it as IPv4"));
+    }
+    if network != network.trunc() {
+        return Err(format!(
+            "{text} has bits beyond its prefix: its network is {}",
+            network.trunc()
+        ));
+    }
+    Ok(network)
 }
 
 fn fields_of<'a>(value: &'a Value, what: &str, known: &[&str]) -> Parsed<&'a Map<String, Value>> {

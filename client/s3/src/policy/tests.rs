@@ -200,6 +200,9 @@ fn an_element_outside_the_subset_refuses_the_policy_by_name() {
         ("}]", r#","Condition":{"IpAddress":{"aws:SourceIp":"10.0.0.0/33"}}}]"#, "10.0.0.0/33"),
         ("}]", r#","Condition":{"Bool":{"aws:SecureTransport":"no"}}}]"#, "true or false"),
         ("}]", r#","Condition":{"Bool":{}}}]"#, "Bool"),
+        ("}]", r#","Condition":{"IpAddress":{"aws:SourceIp":"100.64.3.0/2"}}}]"#, "64.0.0.0/2"),
+        ("}]", r#","Condition":{"IpAddress":{"aws:SourceIp":"::ffff:10.0.0.1"}}}]"#, "IPv4"),
+        ("}]", r#","Sid":{"Effect":"Deny"}}]"#, "Sid"),
     ] {
         let error = parse(valid.replacen(old, new, 1).as_bytes(), Some("site")).unwrap_err();
         assert!(error.contains(named), "{new}: {error}");

@@ -184,6 +184,10 @@ const DEFAULT_ENCRYPTION: Content =
 const ENCRYPTION_RULE: Content = Elements(&[
     (Optional, element("ApplyServerSideEncryptionByDefault", DEFAULT_ENCRYPTION)),
     (Optional, element("BucketKeyEnabled", Boolean)),
+    (
+        Optional,
+        element("BlockedEncryptionTypes", Elements(&[(Any, element("EncryptionType", Word))])),
+    ),
 ]);
 
 pub(crate) const ENCRYPTION: Element = element(
