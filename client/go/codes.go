@@ -111,7 +111,7 @@ var codeTexts = map[Code]string{
 	39: "the key's versions fill its record: store this value with a single put",
 	45: "the bucket's settings have changed since they were read",
 	46: "the version is protected by Object Lock",
-	47: "the bucket's quota is used up: delete values, or have the operator raise it",
+	47: "the write would exceed the bucket's quota: delete values, or have the operator raise it",
 }
 
 func (c Code) Error() string {

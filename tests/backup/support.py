@@ -264,10 +264,10 @@ def paused(process, condition):
         process.send_signal(signal.SIGCONT)
 
 
-def remove_disks(file):
+def remove_field(file, name):
     """Makes a manifest like one of release 2c35ca4."""
     old_frame, checksum_header = file.read_bytes()[:-24], file.read_bytes()[-24:-16]
     manifest = json.loads(zstd.decompress(old_frame))
-    del manifest["disks"]
+    del manifest[name]
     frame = zstd.compress(json.dumps(manifest).encode())
     file.write_bytes(frame + checksum_header + hash16(frame))

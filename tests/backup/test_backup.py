@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 from harness import KV, MIB, client, until
-from support import SEED, Cluster, Writers, change, contents, fill, paused, remove_disks
+from support import SEED, Cluster, Writers, change, contents, fill, paused, remove_field
 
 
 def test_every_kind_of_value_restores_through_our_s3_gateway(cluster):
@@ -642,7 +642,7 @@ def test_a_version_that_expires_after_a_backup_from_before_the_upgrade_is_no_los
     site.kv("put", "plan", "old", "-b", "docs", "--ttl", "3s")
     site.kv("put", "plan", "new", "-b", "docs")
     site.kv("backup", "create", "repo")
-    remove_disks(site.dir / "repo/manifests/1")
+    remove_field(site.dir / "repo/manifests/1", "disks")
     until(lambda: len(site.doc("versions", "ls", "plan", "-b", "docs")["keys"][0]["versions"]) == 1)
     site.kv("backup", "create", "repo", "--full")
     assert site.doc("backup", "prune", "repo", "--keep-full", 1)["kept"] == [2]

@@ -2,8 +2,12 @@
 
 import datetime
 import os
+import urllib.error
+import urllib.request
 
+import pytest
 from harness import KV, MIB, client, code, until
+from support import remove_field
 
 LOCKED = "--rule", "consensus", "--object-lock"
 
@@ -37,6 +41,22 @@ def test_only_the_right_unlock_ends_governance_and_holds(cluster):
         assert code(s3.put_object_legal_hold, **at, LegalHold={"Status": "OFF"}) == error
         assert code(s3.delete_object, **at) == "AccessDenied"
         assert code(s3.delete_object, **at, BypassGovernanceRetention=True) == error
+
+
+def test_the_url_of_an_upload_cannot_lock_a_version(cluster):
+    site = cluster(1)
+    site.kv("bucket", "create", "vault", *LOCKED)
+    put(site, "key", b"v")
+    s3 = client(site.gateway()["endpoint"], site.key, signature_version="s3")
+    url = s3.generate_presigned_url("put_object", {"Bucket": "vault", "Key": "key", "ContentType": "text/xml"})
+    hold = b"<LegalHold><Status>ON</Status></LegalHold>"
+    with pytest.raises(urllib.error.HTTPError, match="403") as refused:
+        urllib.request.urlopen(
+            urllib.request.Request(f"{url}&legal-hold", hold, {"Content-Type": "text/xml"}, method="PUT")
+        )
+    with refused.value:
+        assert b"does not cover" in refused.value.read()
+    assert locks(site, "key") == [None]
 
 
 def test_a_retention_ends_at_its_date(cluster):
@@ -130,3 +150,26 @@ def test_a_mirror_copies_locks_and_keeps_what_the_source_has_bypassed(cluster):
     assert b"keeps a protected version" in source.run(KV, *mirror).stderr
     source.kv(*mirror)
     assert target.history("key", "vault") == [b"first", b"second", b"first"]
+
+
+def test_a_copy_in_governance_mode_gets_the_date_of_a_change_to_compliance(cluster):
+    site = cluster(1)
+    site.kv("bucket", "create", "vault", *LOCKED)
+    put(site, "key", b"v", "--retain", "governance:1d")
+    restore = "restore", "backups", "--bucket", "vault", "--into", "copy", "--existing", "replace"
+    site.kv("backup", "create", "backups")
+    site.kv(*restore)
+    site.kv("versions", "retain", "key", "compliance:7y", "--bypass-governance", "-b", "vault")
+    site.kv("backup", "create", "backups")
+    site.kv(*restore, exits=4)
+    [original], [copy] = locks(site, "key"), locks(site, "key", "copy")
+    assert copy["retention"] == original["retention"] | {"mode": "governance"}
+
+
+def test_a_backup_is_full_after_one_of_an_earlier_release(cluster):
+    site = cluster(1)
+    site.kv("bucket", "create", "vault", *LOCKED)
+    site.kv("backup", "create", "backups")
+    [manifest] = (site.dir / "backups/manifests").iterdir()
+    remove_field(manifest, "has_locks")
+    assert [site.doc("backup", "create", "backups")["kind"] for _ in range(2)] == ["full", "incremental"]

@@ -5,7 +5,7 @@ import shutil
 
 import pytest
 from harness import KV, MIB
-from support import remove_disks
+from support import remove_field
 
 
 def test_a_prune_keeps_the_backup_of_a_lost_cluster_that_was_not_restored(cluster):
@@ -146,7 +146,7 @@ def test_a_backup_by_an_earlier_release_does_not_hide_a_loss(cluster, replaced, 
     site.replace_disks(replaced)
     site.eventually("status")
     site.kv("backup", "create", "repo", "--full")
-    remove_disks(site.dir / "repo/manifests/2")
+    remove_field(site.dir / "repo/manifests/2", "disks")
     assert site.doc("backup", "prune", "repo", "--keep-full", 1)["kept"] == [1, 2]
     assert site.doc("backup", "create", "repo", "--full").get("follows_loss", False) == (len(replaced) == 2)
     assert site.doc("backup", "prune", "repo", "--keep-full", 1)["kept"] == kept
@@ -186,7 +186,7 @@ def test_a_prune_keeps_a_backup_from_before_the_upgrade_if_keys_are_missing_or_o
         site.kv("export", value, "-b", "default")
     site.kv("import", "first", "--existing", "replace")
     site.kv("backup", "create", "repo")
-    remove_disks(site.dir / "repo/manifests/1")
+    remove_field(site.dir / "repo/manifests/1", "disks")
     for command in commands[change]:
         site.kv(*command.split())
     site.kv("backup", "create", "repo", "--full")
@@ -200,7 +200,7 @@ def test_a_value_that_was_left_out_before_an_upgrade_is_not_taken_for_deleted(cl
     lose()
     site.kv("backup", "create", "repo", "--full", "--no-reuse", exits=7)
     for number in 1, 2:
-        remove_disks(site.dir / f"repo/manifests/{number}")
+        remove_field(site.dir / f"repo/manifests/{number}", "disks")
     site.kv("delete", "film")
     site.kv("backup", "create", "repo", "--full")
     assert site.doc("backup", "prune", "repo", "--keep-full", 1)["kept"] == [1, 2, 3]
@@ -220,7 +220,7 @@ def test_the_first_backup_after_an_upgrade_may_have_recorded_a_loss(cluster):
     site = cluster(1)
     site.load("default", ["a", "b", "c"])
     site.kv("backup", "create", "repo")
-    remove_disks(site.dir / "repo/manifests/1")
+    remove_field(site.dir / "repo/manifests/1", "disks")
     site.kv("delete", "b")
     for _ in range(2):
         site.kv("backup", "create", "repo", "--full")

@@ -93,6 +93,9 @@ def test_a_full_bucket_takes_deletes_and_counts_open_uploads(cluster):
     assert b"bucket full uses" in site.kv("status")
     assert code(s3.put_object, Bucket="full", Key="more", Body=bytes(MIB)) == "QuotaExceeded"
     site.kv("put", "more", "-b", "full", stdin=bytes(2 * MIB), exits=5)
+    (site.dir / "file").write_bytes(bytes(2 * MIB))
+    site.kv("put", "more", "-b", "full", "--file", "file", exits=5)
+    assert b"more" not in site.kv("uploads", "ls", "-b", "full")
 
     s3.abort_multipart_upload(**upload)
     until(lambda: code(s3.put_object, Bucket="full", Key="more", Body=bytes(MIB)) is None)
@@ -100,6 +103,17 @@ def test_a_full_bucket_takes_deletes_and_counts_open_uploads(cluster):
     site.kv("bucket", "delete", "full", "--force", "--yes")
     s3.create_bucket(Bucket="full")
     until(lambda: code(s3.put_object, Bucket="full", Key="more", Body=b"v") == "QuotaExceeded")
+
+
+def test_a_failed_put_frees_its_share_of_the_quota(cluster):
+    site = cluster(1)
+    s3 = site.s3()
+    s3.create_bucket(Bucket="full")
+    site.kv("bucket", "quota", "full", "--bytes", "10MiB")
+    put = {"Bucket": "full", "Key": "large", "Body": bytes(9 * MIB)}
+    assert code(s3.put_object, **put, ContentMD5="AAAAAAAAAAAAAAAAAAAAAA==") == "BadDigest"
+    until(lambda: usage(site, "full")["upload_bytes"] == 0)
+    until(lambda: code(s3.put_object, **put) is None)
 
 
 def test_only_the_operator_sets_a_quota(cluster):

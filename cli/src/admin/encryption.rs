@@ -52,7 +52,12 @@ pub(crate) async fn require(options: &RequireArguments, output: Output) -> Outco
     let was_required = is_required(&Health::ask(&client).await);
     if !was_required {
         let text = "Refuse nodes without encrypted disks from now on? This cannot be undone.";
-        if !options.yes && question::is_on_terminal() && !question::ask(text)? {
+        if !options.yes && !question::can_ask(output) {
+            return Err(Failure::usage(
+                "nothing was changed: there is no terminal to confirm on. Add --yes",
+            ));
+        }
+        if !options.yes && !question::ask(text)? {
             return Err(Failure::new(ExitCode::Refused, "nothing was changed"));
         }
         let changed = client.change(ChangeStep::RequireEncryption).await;

@@ -275,9 +275,9 @@ fn advice(error: &OperationError) -> Option<&'static str> {
         RequestError::TooManyVersions | RequestError::NoSuchVersion => {
             Some("kv versions ls KEY lists the versions.")
         }
-        RequestError::Locked => {
-            Some("kv versions ls --bucket BUCKET shows each version's retention and legal hold.")
-        }
+        RequestError::Locked => Some(
+            "kv versions ls --bucket BUCKET shows each version's retention and legal hold. Governance mode yields to --bypass-governance.",
+        ),
         RequestError::QuotaExceeded { .. } => Some(
             "Delete values or old versions, or have the operator raise it with kv bucket quota.",
         ),

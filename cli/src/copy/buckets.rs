@@ -123,7 +123,11 @@ pub(super) async fn delete(target: &Client, name: BucketName) -> Outcome<()> {
         }
     };
     let doing = format!("delete the target's bucket {}", name.plain());
-    deleted.await.map_err(|error| failed(&doing, &error, target))
+    deleted.await.map_err(|error| match error.refusal() {
+        Some(RequestError::Locked) => failed(&doing, &error, target)
+            .advise("Until its protection has ended, name the other buckets with --bucket."),
+        _ => failed(&doing, &error, target),
+    })
 }
 
 /// The settings of an existing bucket, with the default TTL, the versioning and the Object Lock of another. It keeps how it stores values: its replication

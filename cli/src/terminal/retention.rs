@@ -54,6 +54,9 @@ fn split_mode(text: &str) -> Result<(RetentionMode, &str), String> {
 }
 
 fn lasting(mode: RetentionMode, text: &str) -> Result<DefaultRetention, String> {
+    if text.ends_with('m') {
+        return Err("m could be minutes or months: use the unit s, h, d or y".to_owned());
+    }
     let range_ms = 1..=mode.longest_ms();
     let duration_ms = match text.strip_suffix('y') {
         Some(years) => years.parse().ok().map(|years: u64| years.saturating_mul(YEAR_MS)),
@@ -62,7 +65,7 @@ fn lasting(mode: RetentionMode, text: &str) -> Result<DefaultRetention, String> 
     let duration_ms = duration_ms.filter(|ms| range_ms.contains(ms));
     duration_ms.map(|duration_ms| DefaultRetention { mode, duration_ms }).ok_or_else(|| {
         format!(
-            "write a whole number and a unit (s, m, h, d or y), up to {}y",
+            "write a whole number and a unit (s, h, d or y), up to {}y",
             mode.longest_ms() / YEAR_MS
         )
     })
@@ -70,7 +73,7 @@ fn lasting(mode: RetentionMode, text: &str) -> Result<DefaultRetention, String> 
 
 /// The inverse of [`default_retention`].
 pub(crate) fn default_text(DefaultRetention { mode, duration_ms }: DefaultRetention) -> String {
-    let mut units = [(YEAR_MS, "y")].into_iter().chain(TIME_UNITS);
+    let mut units = [(YEAR_MS, "y")].into_iter().chain(TIME_UNITS).filter(|(_, unit)| *unit != "m");
     let (unit_ms, unit) =
         units.find(|(ms, _)| duration_ms.is_multiple_of(*ms)).expect("the last is 1 ms");
     format!("{mode}:{}{unit}", duration_ms / unit_ms)
@@ -99,12 +102,18 @@ mod tests {
         let until_ms = |text| GivenRetention::parse(text).unwrap().at(5).unwrap().until_ms;
         assert_eq!(until_ms("governance:2s"), 2_005);
         assert_eq!(until_ms("compliance:1970-01-01"), 86_399_999);
-        for text in ["compliance:10y", "governance:400d", "governance:90m"] {
+        for text in ["compliance:10y", "governance:400d", "governance:5400s"] {
             assert_eq!(default_text(default_retention(text).unwrap()), text);
         }
-        for text in
-            ["30d", "compliance", "compliance:11y", "governance:0d", "governance:30", "legal:1d"]
-        {
+        for text in [
+            "30d",
+            "compliance",
+            "compliance:11y",
+            "governance:0d",
+            "governance:30",
+            "governance:6m",
+            "legal:1d",
+        ] {
             assert!(GivenRetention::parse(text).is_err(), "{text}");
         }
     }

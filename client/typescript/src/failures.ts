@@ -59,7 +59,7 @@ const MESSAGES: Partial<Record<Failure["kind"], string>> = {
   TooManyVersions: "The key is at its limit of versions. Remove some with deleteVersion().",
   NeedsUpload: "The key's versions fill its record. Store this value with put().",
   Locked: "The version is protected by Object Lock.",
-  QuotaExceeded: "The bucket's quota is used up. Delete values, or have the operator raise it.",
+  QuotaExceeded: "The write would exceed the bucket's quota. Delete values, or have the operator raise it.",
 };
 
 const REMEDIES: Partial<Record<Argument, string>> = {

@@ -349,6 +349,15 @@ impl Holder {
         old.iter().for_each(|part| drop(self.confirmed.remove(part)));
     }
 
+    /// Makes the fragments that clients have not sealed expire soon, and stops counting them. A further write undoes both.
+    fn abandon_upload(&mut self, upload: UploadName) {
+        let unsealed = self.unsealed.range_mut(upload.fragment_names());
+        for (name, unsealed) in unsealed.filter(|(_, it)| !it.is_repair) {
+            unsealed.is_abandoned = true;
+            self.upload_bytes.forget(name);
+        }
+    }
+
     /// Makes a part's unsealed fragments expire soon, unless they are written to again.
     fn abandon(&mut self, part: PartName) {
         self.unsealed.range_mut(names_of(part)).for_each(|(_, one)| one.is_abandoned = true);
@@ -435,7 +444,10 @@ impl Holder {
                 self.drop_fragments(upload, |_| true);
                 self.unsettled.forget(upload);
             }
-            BulkMessage::Replaced(upload) => self.note_replaced(upload),
+            BulkMessage::Replaced(upload) => {
+                self.abandon_upload(upload);
+                self.note_replaced(upload);
+            }
             BulkMessage::Finishing(upload) => self.note_finished(upload),
             BulkMessage::Summarize(range) if range.can_be_split() => {
                 return Reaction::Answer(BulkMessage::Summary {

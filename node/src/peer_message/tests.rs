@@ -425,7 +425,10 @@ fn messages_have_the_bytes_of_the_first_release() {
         } else if let PeerMessage::Epoch { epoch, catalog: Some(_) } = &frame.message {
             // Likewise `departed` and `requires_encryption`, within the epoch.
             let (epoch_bytes, catalog) = bytes[6..].split_at(encode(&**epoch).len() - 2);
-            let grown = [&bytes[..6], &[bytes[6] + 2], &epoch_bytes[1..], &[0x90, 0xc2], catalog];
+            // And `former_quotas`, within the catalog, which follows its format number.
+            let (fields, position) = catalog[3..].split_last_chunk::<2>().unwrap();
+            let catalog = [&catalog[..2], &[catalog[2] + 1], fields, &[0x90], position].concat();
+            let grown = [&bytes[..6], &[bytes[6] + 2], &epoch_bytes[1..], &[0x90, 0xc2], &catalog];
             assert_eq!(encode(&frame)[..], grown.concat());
         } else if !has_grown {
             assert_eq!(encode(&frame)[..], bytes, "{kind}");

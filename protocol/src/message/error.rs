@@ -230,7 +230,7 @@ crate::wire_enum! {
         #[error("the version is protected by Object Lock")]
         46 = Locked,
         /// The write would take the bucket over its quota. Nothing was applied. Deletes still work.
-        #[error("the bucket's quota of {limit} {what} is used up")]
+        #[error("the write would exceed the bucket's quota of {limit} {what}")]
         47 = QuotaExceeded {
             /// What the quota limits.
             what: QuotaKind,

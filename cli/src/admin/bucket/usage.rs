@@ -25,9 +25,11 @@ Each value counts once, however many replicas or fragments it has. No keys are r
 pub(super) const QUOTA_EXAMPLES: &str = "\
 Examples:
   kv bucket quota photos --bytes 500GiB
-  kv bucket quota photos --bytes none --versions 1000000
+  kv bucket quota photos --bytes 2TB --versions 1000000
+  kv bucket quota photos --bytes none                       removes the quota
 
-It needs the operator's certificate. A bucket over its quota refuses puts, and still takes deletes.
+It replaces both limits, and needs the operator's certificate.
+A bucket over its quota refuses puts, and still takes deletes.
 ";
 
 /// The width of the bar that shows how much of a quota is used.
@@ -98,11 +100,12 @@ pub(super) async fn set_quota(options: &QuotaArguments, output: Output) -> Outco
     let failure = |error| failed(&client, &format!("set the quota of bucket {name}"), &error);
     let shown = client.show_bucket(name.clone()).await.map_err(failure)?;
     let held = shown.buckets.first().and_then(|it| it.settings.quota).unwrap_or_default();
-    let quota = Quota {
-        bytes: bytes.map_or(held.bytes, |it| it.0),
-        versions: versions.map_or(held.versions, |it| it.0),
-    };
+    let quota = Quota { bytes: bytes.and_then(|it| it.0), versions: versions.and_then(|it| it.0) };
     client.set_quota(name.clone(), quota).await.map_err(failure)?;
+    if bytes.is_none() && held.bytes.is_some() || versions.is_none() && held.versions.is_some() {
+        output
+            .warn(&format!("this has replaced the whole quota, which was {}.", quotas::text(held)));
+    }
     if output.is_json() {
         output.json(&json!({ "name": name.as_str(), "quota": quotas::json(quota) }))?;
     } else {

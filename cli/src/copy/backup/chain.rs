@@ -43,6 +43,9 @@ pub(super) struct Manifest {
     #[serde(default)]
     pub(super) chain_bytes: u64,
     pub(super) buckets: Vec<SavedBucket>,
+    /// False if an earlier release has written it, which omits the locks of versions.
+    #[serde(default)]
+    pub(super) has_locks: bool,
     /// The access tokens and S3 keys, if the backup has them.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) tokens: Option<File>,
@@ -124,6 +127,11 @@ pub(super) fn hex(hash: ContentHash) -> String {
 }
 
 impl Manifest {
+    /// Whether it has a bucket with Object Lock, but not its locks.
+    pub(super) fn lacks_locks(&self) -> bool {
+        !self.has_locks && self.buckets.iter().any(|it| it.bucket.settings.lock.is_some())
+    }
+
     pub(super) fn is_of_earlier_release(&self) -> bool {
         self.chain_bytes == 0
     }

@@ -217,6 +217,7 @@ async fn attempt(
     let Backup { chain, is_full, counts, progress, worst, .. } = backup;
     let base = if is_full { None } else { chain.manifests.first() };
     let manifest = Manifest {
+        has_locks: true,
         format: FORMAT,
         number,
         is_full,
@@ -528,8 +529,10 @@ impl Backup {
         output: Output,
     ) -> Backup {
         let keys = chain.manifests.first().map(|it| it.counts.keys);
-        let is_full =
-            options.full || is_shortened || !(1..CHAIN_BACKUPS).contains(&chain.manifests.len());
+        let is_full = options.full
+            || is_shortened
+            || chain.manifests.iter().any(Manifest::lacks_locks)
+            || !(1..CHAIN_BACKUPS).contains(&chain.manifests.len());
         let reuse = if options.no_reuse {
             Reuse::Never
         } else if is_shortened || is_full && !options.no_verify {

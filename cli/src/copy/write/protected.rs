@@ -136,14 +136,24 @@ impl KeyWrite<'_> {
             if lock.hold && !held.hold {
                 self.edit(revision_of(copy), VersionEdit::Hold { hold: true }).await?;
             }
-            // The nodes refuse this if it would change the mode of a running retention.
-            if !covers(held, Lock { hold: false, ..lock }, now_ms) {
-                self.edit(
-                    revision_of(copy),
-                    VersionEdit::Retain { retention: lock.retention, bypass: false },
-                )
-                .await?;
+            let is_covered = covers(held, Lock { hold: false, ..lock }, now_ms);
+            let Some(mut wanted) = lock.retention.filter(|_| !is_covered) else { continue };
+            // Only a bypass could change the mode, so the copy just gets the date. The nodes refuse the opposite change.
+            if let Some(running) = held.running_retention(now_ms)
+                && (running.mode, wanted.mode)
+                    == (RetentionMode::Governance, RetentionMode::Compliance)
+            {
+                self.keeps_protected = true;
+                if running.until_ms >= wanted.until_ms {
+                    continue;
+                }
+                wanted.mode = running.mode;
             }
+            self.edit(
+                revision_of(copy),
+                VersionEdit::Retain { retention: Some(wanted), bypass: false },
+            )
+            .await?;
         }
         Ok(())
     }

@@ -706,7 +706,7 @@ class QuotaExceeded(RequestError):
     """The write would take the bucket over its quota. Nothing was applied. Deletes still work."""
 
     code = 47
-    _text = "the bucket's quota is used up"
+    _text = "the write would exceed the bucket's quota"
     what: QuotaKind
     limit: int
 

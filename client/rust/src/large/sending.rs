@@ -46,7 +46,12 @@ impl<'a> Sending<'a> {
         // Abort an upload that will not be resumed.
         let has_lost =
             matches!(&sent, Err(PutError::Operation(it)) if it.failed_at_revision().is_some());
-        if is_spare || has_lost || !self.put.resumes && has_certainly_failed(&sent) {
+        // Its parts would keep the bucket full for everyone.
+        let exceeds_quota = matches!(&sent, Err(PutError::Operation(it)) if matches!(it.refusal(), Some(RequestError::QuotaExceeded { .. })));
+        if is_spare
+            || has_lost
+            || (exceeds_quota || !self.put.resumes) && has_certainly_failed(&sent)
+        {
             if has_unused_parts {
                 // Best effort: otherwise the space is freed a few minutes after the abort.
                 let _ = self.put.bucket.discard_parts(self.key, self.upload).await;

@@ -61,7 +61,9 @@ impl Task for IfUnfinished {
         }
         let left_ms = turn.alarm_ns.saturating_sub(turn.now.mono_ns) / NS_PER_MS;
         let deadline_ms = u32::try_from(left_ms / 4).unwrap_or(u32::MAX).max(1);
-        let options = RequestOptions { deadline_ms, ..RequestOptions::new(OperationId(0)) };
+        // Any other get of a key without a value would wait for every owner.
+        let options =
+            RequestOptions { deadline_ms, strict: true, ..RequestOptions::new(OperationId(0)) };
         let RecordKey { bucket, key, .. } = self.key.clone();
         turn.to_engine = Some(match turn.view.is_consensus(&bucket) {
             true => Request::GetStored(Get { bucket, key, options, about_only: true }),
