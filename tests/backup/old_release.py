@@ -44,6 +44,8 @@ def test_a_mixed_cluster_refuses_each_feature_and_an_old_gateway_serves_no_polic
         site.kv("cluster", "upgrade", "finish")
         until(lambda: code(old.get_object, Bucket="vault", Key="key") is None)
         s3.put_bucket_policy(**policy)
+        code(old.put_bucket_tagging, Bucket="vault", Tagging={"TagSet": [{"Key": "team", "Value": "web"}]})
+        s3.get_bucket_policy(Bucket="vault")
         until(lambda: code(old.get_object, Bucket="vault", Key="key"))
 
         site.kv("bucket", "set", "vault", "--object-lock")

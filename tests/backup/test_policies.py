@@ -16,7 +16,7 @@ def statement(effect, action, resource=OBJECTS, principal="*", **more):
 
 
 def set_policy(s3, *statements):
-    s3.put_bucket_policy(Bucket=BUCKET, Policy=json.dumps({"Version": "2012-10-17", "Statement": statements}))
+    s3.put_bucket_policy(Bucket=BUCKET, Policy=json.dumps({"Version": "2012-10-17", "Statement": statements}, indent=2))
 
 
 def with_papers(site, *options):
@@ -169,6 +169,8 @@ def test_the_public_reads_without_listing_until_it_is_blocked(cluster):
     allow = statement("Allow", "s3:GetObject", "arn:aws:s3:::papers/o*")
     assert code(lambda: set_policy(private, allow)) == "AccessDenied"
     set_policy(s3, allow)
+    assert json.loads(s3.get_bucket_policy(Bucket=BUCKET)["Policy"])["Statement"] == [allow]
+    assert unsigned(s3, f"/{BUCKET}/other") == 403
     assert [unsigned(s3, path) for path in [f"/{BUCKET}/open", f"/{BUCKET}/secret/plan", "/papers"]] == [200, 403, 403]
     assert unsigned(private, f"/{BUCKET}/open") == 403
 

@@ -533,7 +533,7 @@ impl Mirror<'_> {
         for (side, client) in [("source", &self.source), ("target", &self.target)] {
             if buckets::s3_configuration(client, bucket).await == Ok(None) {
                 self.status.remarks.warn(&format!(
-                    "the {side}'s access token does not cover s3_state, so ACLs, lifecycle rules, CORS rules and tags of buckets are not copied."
+                    "the {side}'s access token does not cover s3_state, so policies, ACLs, lifecycle rules, CORS rules and tags of buckets are not copied."
                 ));
             }
         }

@@ -22,7 +22,7 @@ pub(crate) fn warning(bucket: &BucketUsage) -> Option<String> {
     let share = used_share(bucket).filter(|share| *share >= WARNED_SHARE)?;
     let consequence = if share >= 1.0 { ", and refuses puts" } else { "" };
     Some(format!(
-        "warning: bucket {} uses {} of its quota of {}{consequence}. Delete values, or raise it with kv bucket quota.",
+        "warning: bucket {} uses {} of its quota of {}{consequence}. Remove values and their old versions, or raise it with kv bucket quota.",
         bucket.name,
         units::percent(share),
         text(bucket.quota)

@@ -133,7 +133,8 @@ impl Shard {
             (None | Some(Change::Delete | Change::Abort { .. }), _) => {
                 self.lacks_room_for_set(write.bytes())
             }
-            (Some(Change::Edit(_, edit)), _) if **edit == VersionEdit::Remove => {
+            // A lock may have to end before anything can be removed.
+            (Some(Change::Edit(_, edit)), _) if **edit == VersionEdit::Remove || edit.unlocks() => {
                 self.lacks_room_for_set(write.bytes())
             }
             (Some(_), _) => self.refuses_clients(),

@@ -42,8 +42,8 @@ fn delete(store: &mut Store, name: &str, operation: u128) -> Token {
     store.apply(name, update(Replaces::Latest, Change::Delete, operation))
 }
 
-fn remove_version(store: &mut Store, name: &str) -> Token {
-    let write = Some(versioned(Change::Edit(1, VersionEdit::Remove.into())));
+fn edit_version(store: &mut Store, name: &str, edit: VersionEdit) -> Token {
+    let write = Some(versioned(Change::Edit(1, edit.into())));
     let proposal = Proposal {
         won: None,
         write,
@@ -181,8 +181,12 @@ fn a_full_disk_stops_clients_first_and_lets_deletes_make_room() {
         assert!(written < 1_000, "the limit is never reached");
     }
     assert!(store.poisoned.is_none() && store.opened.shard.stats().disk_full);
-    let removed = remove_version(&mut store, "versioned");
-    assert_durable(&mut store, removed);
+    for edit in
+        [VersionEdit::Remove, VersionEdit::RemoveBypassing, VersionEdit::Hold { hold: false }]
+    {
+        let edited = edit_version(&mut store, "versioned", edit);
+        assert_durable(&mut store, edited);
+    }
     let deleted = delete(&mut store, "k0", 1);
     let merge = StoreWrite::Merge { set: store.get_set("k1").unwrap() };
     let merged = store.apply("k1", merge);

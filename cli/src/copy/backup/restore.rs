@@ -787,7 +787,7 @@ impl Tally {
             }
             if written.as_ref().is_ok_and(|it| it.keeps_protected) {
                 output.warn(&format!(
-                    "{} keeps a protected version that differs from the backup.",
+                    "{} keeps a protected version or a lock that differs from the backup.",
                     key_text(&entry.key)
                 ));
                 self.protected += 1;

@@ -305,7 +305,7 @@ impl Status {
 
     pub(super) fn note_protected(&self, name: &str) {
         self.remarks.warn(&format!(
-            "the target keeps a protected version of {name} that differs from the source. It has all of the source's versions too."
+            "the target keeps a protected version of {name} that differs from the source, or whose lock does. It has all of the source's versions too."
         ));
     }
 

@@ -135,14 +135,13 @@ pub(super) async fn readable(
             _ => return Err(call.denied()),
         }
     };
-    if !is_granted {
-        match found.as_ref().filter(|it| !it.is_marker) {
-            Some(found) if object::is_public(&found.value) => {}
-            Some(_) => return Err(call.denied()),
-            None => {
-                // Only a caller who may list the bucket learns that a key is missing.
-                call.bucket(name, Need::List(key)).await?;
-            }
+    match found.as_ref().filter(|it| !it.is_marker) {
+        Some(found) if is_granted || object::is_public(&found.value) => {}
+        Some(_) => return Err(call.denied()),
+        None if is_granted && call.is_granted(name, Need::Read(key)) => {}
+        None => {
+            // Only a caller who may list the bucket learns that a key is missing. A token that may read a key may also list it.
+            call.bucket(name, Need::List(key)).await?;
         }
     }
     Ok((bucket, existing(call, found, id)?))

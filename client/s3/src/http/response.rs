@@ -162,6 +162,10 @@ fn correct_xml(
     }
     let bytes = response.body().bytes()?;
     let is_error = !response.status().is_success();
+    if !is_error && progress.call.as_deref() == Some("GetBucketPolicy") {
+        // This body is JSON.
+        return None;
+    }
     if !is_error && progress.call.as_deref() == Some("GetObjectAttributes") {
         // Only this call has an ETag without quotes.
         let xml = String::from_utf8_lossy(&bytes)

@@ -72,11 +72,13 @@ impl Driver {
         {
             return Err(RequestError::OldNode { node: "S3 gateway".to_owned() });
         }
-        // Such a gateway would ignore a policy, and the lock of a multipart upload.
+        // Such a gateway would ignore a policy, and the lock of a multipart upload. It would also drop a policy when it
+        // rewrites the bucket's configuration, and so would a restore or a mirror.
         let is_of_gateway = matches!(
             request,
             Request::GatewayTokens(_) | Request::LocalList { list: CatalogList::GatewayTokens }
-        );
+        ) || request.is_write()
+            && request.bucket().is_some_and(|it| it.is_s3_state());
         if is_of_gateway
             && self.clients.lacks(client, Features::PROTECT)
             && view.buckets.values().any(BucketSettings::needs_protection)
