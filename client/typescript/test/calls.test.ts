@@ -341,7 +341,7 @@ test("merge takes its options when it is called, and a failed condition can be l
   const merging = client.bucket("locks").merge("k", () => "v", options);
   options.tags.of = "second";
   await assert.rejects(merging, (error) => JSON.stringify(error).includes('"revision":"5"'));
-  assert.deepEqual(node.received[1]?.fields[7], [null, [null, [["of", "first"]]]]);
+  assert.deepEqual(node.received[1]?.fields[7], [null, [null, [["of", "first"]]], null]);
 });
 
 test("closing the client ends a merge whose function is still running", async () => {
