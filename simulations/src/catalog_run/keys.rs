@@ -240,7 +240,8 @@ impl CatalogRun<'_> {
         write: WriteId,
         used: SettingsId,
     ) -> Result<(), Violation> {
-        let (bucket, began_ns) = self.keys.began[&write];
+        // A put to the bucket with Object Lock has a time to live of its own.
+        let Some(&(bucket, began_ns)) = self.keys.began.get(&write) else { return Ok(()) };
         let process = self.nodes[usize::from(node)].process.as_ref().expect("it has a store");
         let announced = process.announced.iter().rfind(|(at_ns, _)| *at_ns < began_ns);
         let (Some((_, catalog)), Some(origin)) = (announced, self.history.origin(used)) else {
