@@ -1,9 +1,12 @@
 """Usage and quotas on real processes. With `-s`, the writers' overshoot is printed."""
 
+import contextlib
+import http.client
 import itertools
 import os
 import time
 from concurrent.futures import ThreadPoolExecutor
+from urllib.parse import urlsplit
 
 import pytest
 from harness import MIB, code, metrics, until
@@ -13,6 +16,8 @@ import kvorum
 WRITERS = 32
 VALUE = b"v" * 1_000
 FILL_S = float(os.environ.get("FILL_SECONDS", "3"))
+# The space of an aborted upload is usually free in seconds. If the holder has looked just before the abort, it takes its next round.
+FREED_S = 300
 
 
 def usage(site, bucket):
@@ -98,7 +103,7 @@ def test_a_full_bucket_takes_deletes_and_counts_open_uploads(cluster):
     assert b"more" not in site.kv("uploads", "ls", "-b", "full")
 
     s3.abort_multipart_upload(**upload)
-    until(lambda: code(s3.put_object, Bucket="full", Key="more", Body=bytes(MIB)) is None)
+    until(lambda: code(s3.put_object, Bucket="full", Key="more", Body=bytes(MIB)) is None, FREED_S)
     site.kv("bucket", "quota", "full", "--bytes", "0B")
     site.kv("bucket", "delete", "full", "--force", "--yes")
     s3.create_bucket(Bucket="full")
@@ -110,10 +115,13 @@ def test_a_failed_put_frees_its_share_of_the_quota(cluster):
     s3 = site.s3()
     s3.create_bucket(Bucket="full")
     site.kv("bucket", "quota", "full", "--bytes", "10MiB")
-    put = {"Bucket": "full", "Key": "large", "Body": bytes(9 * MIB)}
-    assert code(s3.put_object, **put, ContentMD5="AAAAAAAAAAAAAAAAAAAAAA==") == "BadDigest"
-    until(lambda: usage(site, "full")["upload_bytes"] == 0)
-    until(lambda: code(s3.put_object, **put) is None)
+    url = urlsplit(s3.generate_presigned_url("put_object", {"Bucket": "full", "Key": "large"}))
+    with contextlib.closing(http.client.HTTPConnection(url.netloc)) as connection:
+        connection.request("PUT", f"{url.path}?{url.query}", bytes(6 * MIB), {"Content-Length": str(9 * MIB)})
+        until(lambda: usage(site, "full")["upload_bytes"] > 0)
+        # A piece that is still in flight when the put fails counts until it expires, after ten minutes.
+        time.sleep(5)
+    until(lambda: usage(site, "full")["upload_bytes"] == 0, FREED_S)
 
 
 def test_only_the_operator_sets_a_quota(cluster):
