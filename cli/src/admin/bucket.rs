@@ -549,7 +549,10 @@ fn failed(client: &Client, doing: &str, error: &OperationError) -> Failure {
 /// Overrides the `known` settings with the options that were given.
 fn changed(known: BucketSettings, options: &SettingsArguments) -> BucketSettings {
     let versioning = options.versioning.or(options.object_lock.then_some(Versioning::Enabled));
-    let known = versioning.into_iter().fold(known, BucketSettings::with_versioning);
+    let known = match versioning {
+        Some(versioning) => known.with_versioning(versioning),
+        None => known,
+    };
     let lock = match options.default_retention {
         Some(OrNone(default_retention)) => Some(BucketLock { default_retention }),
         None => known.lock.or(options.object_lock.then(BucketLock::default)),

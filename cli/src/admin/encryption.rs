@@ -90,9 +90,10 @@ pub(crate) fn is_required(health: &Health) -> bool {
 pub(crate) fn status_line(health: &Health) -> Option<String> {
     let names_with = |kind: Option<DiskEncryption>| {
         let nodes = health.nodes.iter().filter(|node| {
-            node.status
-                .as_ref()
-                .is_ok_and(|it| it.catalog.as_ref().and_then(|it| it.encryption) == kind)
+            // The setting of a node that has not answered is unknown.
+            let Ok(status) = &node.status else { return false };
+            let declared = status.catalog.as_ref().and_then(|catalog| catalog.encryption);
+            declared == kind
         });
         Vec::from_iter(nodes.map(|node| node.name.as_str())).join(", ")
     };

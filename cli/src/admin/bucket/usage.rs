@@ -68,6 +68,14 @@ fn size(text: &str) -> Result<u64, String> {
     bytes.ok_or_else(|| "write a whole number and a unit, such as 500GiB or 2TB".to_owned())
 }
 
+/// An option that is omitted sets no limit, just as `none` does.
+fn limit(option: Option<OrNone<u64>>) -> Option<u64> {
+    match option {
+        Some(OrNone(limit)) => limit,
+        None => None,
+    }
+}
+
 async fn read(client: &Client, name: Option<BucketName>) -> Outcome<UsageDone> {
     let reply =
         client.usage(name).await.map_err(|error| failed(client, "read the usage", &error))?;
@@ -100,7 +108,7 @@ pub(super) async fn set_quota(options: &QuotaArguments, output: Output) -> Outco
     let failure = |error| failed(&client, &format!("set the quota of bucket {name}"), &error);
     let shown = client.show_bucket(name.clone()).await.map_err(failure)?;
     let held = shown.buckets.first().and_then(|it| it.settings.quota).unwrap_or_default();
-    let quota = Quota { bytes: bytes.and_then(|it| it.0), versions: versions.and_then(|it| it.0) };
+    let quota = Quota { bytes: limit(*bytes), versions: limit(*versions) };
     client.set_quota(name.clone(), quota).await.map_err(failure)?;
     if bytes.is_none() && held.bytes.is_some() || versions.is_none() && held.versions.is_some() {
         output
